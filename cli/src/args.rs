@@ -9,6 +9,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory as _, FromArgMatches as _, Pa
 use crate::commands::bench::BenchArgs;
 use crate::commands::completions::CompletionsArgs;
 use crate::commands::doctor::DoctorArgs;
+use crate::commands::forget::ForgetArgs;
 use crate::commands::list::ListArgs;
 use crate::commands::man::ManArgs;
 use crate::commands::release::ReleaseArgs;
@@ -45,10 +46,14 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
 #[derive(Debug, Parser)]
 #[command(name = "tenure", version, long_version = LONG_VERSION.as_str(), max_term_width = 80)]
 #[command(before_help = "Example: tenure run nightly-report --wait 30s -- ./report.sh")]
-#[command(help_template = "{before-help}{about}\n{usage-heading} {usage}\n\n{all-args}")]
+#[command(help_template = "{before-help}{about}\n{usage-heading} {usage}\n{all-args}")]
 pub(crate) struct Args {
     #[command(subcommand)]
     pub(crate) subcommand: Subcommand,
+
+    /// The value of `--store`, whichever subcommand has it.
+    #[arg(skip)]
+    pub(crate) store: Option<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -91,6 +96,7 @@ pub(crate) enum Subcommand {
     Status(StatusArgs),
     List(ListArgs),
     Release(ReleaseArgs),
+    Forget(ForgetArgs),
     Wait(WaitArgs),
     Watch(WatchArgs),
     Doctor(DoctorArgs),
@@ -137,7 +143,17 @@ impl Args {
         if let Some(text) = conflict.or_else(|| error_for_once_options(&matches)) {
             return Err(definition.error(ErrorKind::ArgumentConflict, text));
         }
-        Args::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
+        let args = Args::from_arg_matches(&matches);
+        let mut args = args.map_err(|error| error.format(&mut definition))?;
+        let options = matches.subcommand().map(|(_, options)| options);
+        args.store = options.and_then(|it| it.try_get_one("store").ok()?.cloned());
+        let run = match &mut args.subcommand {
+            Subcommand::Run(run) | Subcommand::Lead(run) => run,
+            Subcommand::Schedule(schedule) => &mut schedule.run,
+            _ => return Ok(args),
+        };
+        run.store.is_misplaced = run.has_misplaced_store(arguments);
+        Ok(args)
     }
 
     /// Returns the definition of the command line.
@@ -156,6 +172,8 @@ impl Args {
             .collect();
         names.into_iter().fold(tenure, |tenure, subcommand| {
             tenure.mut_subcommand(subcommand, |subcommand| {
+                // The name of an advisory lock can be a negative number.
+                let subcommand = subcommand.allow_negative_numbers(true);
                 subcommand.disable_help_flag(true).arg(help_option())
             })
         })

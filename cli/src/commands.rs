@@ -3,6 +3,7 @@
 pub(crate) mod bench;
 pub(crate) mod completions;
 pub(crate) mod doctor;
+pub(crate) mod forget;
 pub(crate) mod list;
 pub(crate) mod man;
 pub(crate) mod release;

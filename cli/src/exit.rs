@@ -13,7 +13,7 @@ pub(crate) const SUCCESS: u8 = 0;
 pub(crate) const NOT_DONE: u8 = 1;
 /// A bad option, URL, duration or name, or a URL that does not fit its server.
 pub(crate) const USAGE: u8 = 64;
-/// An earlier run with `--at-most-once` was interrupted, so the command was not run.
+/// An earlier run with `--at-most-once` has not succeeded, so the command was not run.
 pub(crate) const INTERRUPTED: u8 = 65;
 /// The store cannot be reached, does not accept requests at the moment, or cannot be used for
 /// locks.

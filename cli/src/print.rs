@@ -10,6 +10,7 @@ use signal_hook::consts::SIGPIPE;
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::exit::{CANNOT_WRITE, ExitError, ProcessExit};
+use crate::secret_arguments::hide_passwords;
 use crate::text::{cut_to_width, pad_to_width};
 
 /// A column shrinks no further than this, which is the width of a fence.
@@ -79,12 +80,24 @@ pub(crate) fn print(text: &str) -> Result<(), ExitError> {
 
 /// Writes a message for people to standard error.
 pub(crate) fn print_message(text: &str) {
-    print_to_stderr(&format!("tenure: {text}\n"));
+    print_to_stderr(&format!("tenure: {}\n", hide_passwords(text)));
 }
 
 /// Unlike `eprint!`, this does not panic if the text cannot be written, as on a full disk.
 pub(crate) fn print_to_stderr(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
+}
+
+/// Returns whether a user can answer a question. A script is not asked, so that it does not block.
+pub(crate) fn can_ask() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks the user on the terminal, and returns whether the answer is `yes`.
+pub(crate) fn confirm(question: &str) -> bool {
+    print_to_stderr(question);
+    let mut line = String::new();
+    io::stdin().read_line(&mut line).is_ok() && line.trim() == "yes"
 }
 
 /// Writes a JSON document on one line.

@@ -29,7 +29,7 @@ const EXIT_STATUSES: [Definition; 14] = [
     ),
     (
         "65",
-        "An earlier run with --at-most-once was interrupted, so the command was not run.",
+        "An earlier run with --at-most-once has not succeeded, so the command was not run.",
     ),
     (
         "69",

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::env;
 use std::ffi::OsString;
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::SystemTime;
 
@@ -15,7 +15,7 @@ use tenure::{Error, Inspection, OwnerToken, Removed};
 use crate::exit::{self, ExitError};
 use crate::last_run;
 use crate::lock_status::{Availability, LockStatus, released_lock_json};
-use crate::print::{print, print_json, print_message, print_to_stderr};
+use crate::print::{can_ask, confirm, print, print_json, print_message, print_to_stderr};
 use crate::store::{SelectedStore, StoreArgs};
 use crate::text::{escape_unprintable, readable_label};
 
@@ -27,8 +27,8 @@ use crate::text::{escape_unprintable, readable_label};
     group = clap::ArgGroup::new("how").required(true).args(["token_env", "token_stdin", "force"])
 )]
 #[command(
-    after_help = "The holder is notified, and keeps working until then. --force also forgets \
-        the run of --once or --once-per. Exit status: 0 released, or with --force already free; \
+    after_help = "The holder is notified, and keeps working until then. The run of --once or \
+        --once-per stays: see tenure forget. Exit status: 0 released, or with --force already free; \
         75 not held with this token, not confirmed, or changed meanwhile; 69 store \
         unavailable, 77 access denied, 64 usage error."
 )]
@@ -51,7 +51,7 @@ pub(crate) struct ReleaseArgs {
     #[arg(long)]
     force: bool,
 
-    /// With --force: do not forget the run
+    /// With --force: succeed for a free lock with a remembered run
     #[arg(long, conflicts_with_all = ["token_env", "token_stdin"])]
     keep_run: bool,
 
@@ -85,14 +85,14 @@ pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
     let store = SelectedStore::find_without_creating(&args.store)?;
     let locks = store.connect()?;
     let name = args.name.as_bytes();
-    let (result, forgotten) = match token {
-        Some(token) => (release_by_token(&locks, name, &token)?, None),
+    let result = match token {
+        Some(token) => release_by_token(&locks, name, &token)?,
         None => release_by_force(&locks, name, args.keep_run)?,
     };
     if args.json {
-        print_json(&result.json(name, forgotten.as_ref()))?;
+        print_json(&result.json(name))?;
     } else {
-        print(&result.text(name, forgotten.as_ref(), &store))?;
+        print(&result.text(name, &store))?;
     }
     if matches!(result, ReleaseResult::NotReleased(_)) {
         let inspection = locks.inspect(name)?;
@@ -119,72 +119,63 @@ fn release_by_token(
     })
 }
 
-/// Also returns the run that was forgotten.
 fn release_by_force(
     locks: &BlockingLocks,
     name: &[u8],
     keeps_run: bool,
-) -> Result<(ReleaseResult, Option<LastRun>), ExitError> {
+) -> Result<ReleaseResult, ExitError> {
     let inspection = locks.inspect(name)?;
     let status = LockStatus {
         name,
         inspection: inspection.as_ref(),
     };
-    let mut is_free = status.state() == Availability::Free;
-
-    // A problem with the record must not keep the lock taken, so it is reported last.
-    let reply = (!keeps_run).then(|| last_run::read(locks, name));
-    let shown_run = reply.clone().and_then(Result::ok);
-    let run = match reply {
-        Some(Err(error @ (Error::Denied(_) | Error::Misconfigured(_)))) => {
-            print_message(&format!(
-                "warning: cannot read the last run, so it is not forgotten: {error}"
-            ));
-            Ok(None)
-        }
-        run => run.unwrap_or(Ok(None)),
+    let read_run = || match (!keeps_run).then(|| last_run::read(locks, name)) {
+        // This user could not forget a run either.
+        None | Some(Err(Error::Denied(_) | Error::Misconfigured(_))) => Ok(None),
+        Some(run) => run,
     };
-    let run_details = run.iter().flatten().map(last_run::details).next();
-    if is_free && run_details.is_none() {
-        return Ok((ReleaseResult::AlreadyFree, run?));
+    if status.state() == Availability::Free {
+        return match read_run()? {
+            None => Ok(ReleaseResult::AlreadyFree),
+            // A script that expects its job to run again would otherwise skip it in silence.
+            Some(run) => Err(ExitError::usage(format!(
+                "`{}` is free, but {}. With --keep-run, this is no error",
+                escape_unprintable(name),
+                kept_run(&run)
+            ))),
+        };
     }
 
-    // Show what will be removed. Only a user at a terminal is asked, so that scripts do not block.
-    print_to_stderr(&(status.details() + run_details.as_deref().unwrap_or_default()));
-    if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        if !ask_for_confirmation(is_free) {
-            return Ok((ReleaseResult::NotReleased(status.state()), None));
+    print_to_stderr(&status.details());
+    if can_ask() {
+        let question =
+            "\nThe holder keeps working until it is notified. Type `yes` to release the lock: ";
+        if !confirm(question) {
+            return Ok(ReleaseResult::NotReleased(status.state()));
         }
 
         // The answer applies only to what was shown, and the user may have taken minutes.
         let latest = locks.inspect(name)?;
-        let has_new_run = match &shown_run {
-            Some(shown) => last_run::read(locks, name)?.is_some_and(|it| Some(it) != *shown),
-            None => false,
-        };
-        if has_new_run || !holders(latest.as_ref()).is_subset(&holders(status.inspection)) {
-            print_message("the holder or the run has changed since the question");
-            let inspection = latest.as_ref();
-            let state = LockStatus { name, inspection }.state();
-            return Ok((ReleaseResult::NotReleased(state), None));
+        if !holders(latest.as_ref()).is_subset(&holders(status.inspection)) {
+            print_message("the holder has changed since the question");
+            return Ok(ReleaseResult::NotReleased(Availability::Held));
         }
-        is_free = latest.is_none();
+        if latest.is_none() {
+            return Ok(ReleaseResult::AlreadyFree);
+        }
     }
 
-    // Forget first, so that the next holder does not find the record.
-    let forgotten = run.and_then(|run| match run {
-        Some(run) => Ok(locks.forget(name)?.then_some(run)),
-        None => Ok(None),
-    });
-    let removed = if is_free {
-        None
-    } else {
-        locks.force_release(name)?
-    };
-    Ok((
-        removed.map_or(ReleaseResult::AlreadyFree, ReleaseResult::Released),
-        forgotten?,
-    ))
+    let removed = locks.force_release(name)?;
+    // The lock is free, whatever is wrong with the record.
+    if let Ok(Some(run)) = read_run() {
+        print_message(&kept_run(&run));
+    }
+    Ok(removed.map_or(ReleaseResult::AlreadyFree, ReleaseResult::Released))
+}
+
+fn kept_run(run: &LastRun) -> String {
+    let run = last_run::who_and_when(run);
+    format!("the run {run} is still remembered; only tenure forget removes it")
 }
 
 /// What tells one hold from another.
@@ -211,20 +202,6 @@ fn holders(lock: Option<&Inspection>) -> HashSet<Hold<'_>> {
     holders
 }
 
-/// Asks the user on the terminal, and returns whether the user has confirmed the release.
-fn ask_for_confirmation(is_free: bool) -> bool {
-    if is_free {
-        print_to_stderr("\nThe work can then run again. Type `yes` to forget this run: ");
-    } else {
-        print_to_stderr(
-            "\nThe holder keeps working until it is notified. Type `yes` to release the lock: ",
-        );
-    }
-    let mut line = String::new();
-    let result = io::stdin().lock().read_line(&mut line);
-    result.is_ok() && line.trim() == "yes"
-}
-
 /// Reads the token from an environment variable or from standard input. Error messages do not
 /// contain the token.
 fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
@@ -249,9 +226,9 @@ fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
 }
 
 impl ReleaseResult {
-    fn text(&self, name: &[u8], forgotten: Option<&LastRun>, store: &SelectedStore) -> String {
+    fn text(&self, name: &[u8], store: &SelectedStore) -> String {
         let name = escape_unprintable(name);
-        let text = match self {
+        match self {
             ReleaseResult::Released(removed) => {
                 let mut removed = removed.clone();
                 removed.label = removed
@@ -264,20 +241,12 @@ impl ReleaseResult {
                 None => format!("`{name}` is free\n"),
             },
             ReleaseResult::NotReleased(_) => format!("`{name}` was not released\n"),
-        };
-        match forgotten {
-            Some(LastRun { at: None, .. }) => format!("{text}`{name}`: removed its record\n"),
-            Some(run) => format!(
-                "{text}`{name}`: forgot the run {}\n",
-                last_run::who_and_when(run)
-            ),
-            None => text,
         }
     }
 
-    fn json(&self, name: &[u8], forgotten: Option<&LastRun>) -> Value {
+    fn json(&self, name: &[u8]) -> Value {
         let name = String::from_utf8_lossy(name);
-        let mut json = match self {
+        match self {
             ReleaseResult::Released(removed) => {
                 json!({"name": name, "freed": true, "removed": released_lock_json(removed)})
             }
@@ -287,10 +256,6 @@ impl ReleaseResult {
             ReleaseResult::NotReleased(_) => {
                 json!({"name": name, "freed": false, "state": "held"})
             }
-        };
-        if let Some(run) = forgotten {
-            json["forgotten"] = last_run::json(run);
         }
-        json
     }
 }

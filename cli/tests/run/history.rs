@@ -22,7 +22,7 @@ on_redis_and_sqlite! {
 
         assert_eq!(tenure(store, &format!("{JOB} --label killed"), Some("kill -9 $PPID")).code(), None);
         assert_eq!(json(store, "list --jobs")["jobs"][0]["state"], "running");
-        json(store, "release a --force");
+        json(store, "release a --force --keep-run");
         let text = || parts(tenure(store, "status a", None).output()).1;
         assert!(text().contains("Failed:  on killed@"));
 
@@ -107,7 +107,7 @@ fn missing_rights_for_the_list_of_jobs_cause_no_mail_from_cron() {
     client
         .ok(&["ACL", "SETUSER", "default", &keys[0], &keys[1]])
         .unwrap();
-    json(&store, "release shop:b --force");
+    json(&store, "forget shop:b");
     assert_eq!(output("run shop:b --once-per 52w"), silence);
 }
 
@@ -150,13 +150,13 @@ fn failed_rerun_is_listed_until_the_history_is_removed() {
     let output = |words| parts(tenure(&store, words, None).output());
     assert_eq!(run(&store, "b --once-per 52w"), (0, true));
     assert_eq!(tenure(&store, JOB, Some("true")).code(), Some(0));
-    json(&store, "release a --force");
+    json(&store, "forget a");
     assert_eq!(tenure(&store, JOB, Some("exit 3")).code(), Some(3));
     let jobs = &json(&store, "list --jobs")["jobs"];
     assert_eq!([&jobs[0]["state"], &jobs[1]["state"]], ["failed", "done"]);
     assert_eq!(output("status a --done-within 1h").0, 0);
 
-    let (_, out, err) = output("release a:tenure-history --force");
+    let (_, out, err) = output("forget a:tenure-history");
     assert!(
         out.contains("removed its record") && !err.contains("unknown holder"),
         "{out}{err}"

@@ -20,7 +20,12 @@ fn start_waiting(store: &dyn Store, files: &MarkerFiles, options: &str, job: &st
     wait_until("the command has ended", || {
         files.read("log").contains("has ended")
     });
-    assert!(files.read("log").contains(WAITING), "{}", files.read("log"));
+    let wait = if job == FILTER {
+        crate::scripts::WAITING
+    } else {
+        WAITING
+    };
+    assert!(files.read("log").contains(wait), "{}", files.read("log"));
     run
 }
 

@@ -21,6 +21,7 @@ mod passwords;
 mod periods;
 mod recipes;
 mod schedule;
+mod scripts;
 mod secrets;
 mod shortages;
 mod signal_main;

@@ -74,7 +74,17 @@ on_redis_and_sqlite! {
         let line = "$T run a --once 30d -q false && $T release a --token-env TENURE_TOKEN && echo passed";
         let holder = tenure(store, "run a --pass-store --on-lost ignore", Some(line)).env("T", env!("CARGO_BIN_EXE_tenure"));
         assert!(parts(holder.output()).1.ends_with("passed\n"));
-        assert_eq!(json(store, "release a --force")["forgotten"], *last_run);
+
+        // A release by force forgets nothing, and `forget` spares a job that may be running.
+        let (status, _, err) = parts(tenure(store, "release a --force", None).output());
+        assert!(status == 64 && err.contains("tenure forget"), "{err}");
+        assert_eq!(json(store, "release a --force --keep-run")["state"], "free");
+        let holder = start_holder(store, "a");
+        assert_eq!(tenure(store, "forget a", None).code(), Some(75));
+        assert_eq!(json(store, "release a --force")["freed"], true);
+        drop(holder);
+        assert_eq!(json(store, "forget a")["forgotten"], *last_run);
+        assert_eq!(json(store, "forget a")["forgotten"], Value::Null);
         assert_eq!(run(store, "a --once 30d --also b"), (0, true));
     }
 
@@ -90,16 +100,15 @@ on_redis_and_sqlite! {
         assert_eq!((statuses, markers.read("runs").len()), ([0, 0, 0, 1], 2));
     }
 
-    fn at_most_once_repeats_only_a_command_that_failed_by_itself(store) {
+    fn at_most_once_repeats_only_a_command_that_did_not_start(store) {
         let words = "run a --once 1h --at-most-once";
         assert_eq!(tenure(store, &format!("{words} /no/such/program"), None).code(), Some(127));
-        assert_eq!(tenure(store, words, Some("exit 3")).code(), Some(3));
-        for (line, status) in [("kill -KILL $$", 137), ("exit 137", 137), ("trap 'exit 3' TERM; kill $PPID; while :; do :; done", 3)] {
+        for (line, status) in [("exit 3", 3), ("kill -KILL $$", 137), ("exit 137", 137), ("trap 'exit 3' TERM; kill $PPID; while :; do :; done", 3)] {
             assert_eq!(tenure(store, words, Some(line)).code(), Some(status));
             let (status, out, err) = parts(tenure(store, &format!("{words} -E 0"), Some("echo ran")).output());
             assert_eq!((status, &*out), (65, ""));
             assert!(err.contains("was interrupted"), "{err}");
-            assert_eq!(json(store, "release a --force")["forgotten"]["succeeded"], false);
+            assert_eq!(json(store, "forget a")["forgotten"]["succeeded"], false);
         }
         assert_eq!([(); 2].map(|()| run(store, "a --once 1h --at-most-once")), [(0, true), (0, false)]);
     }
@@ -276,7 +285,6 @@ fn user_who_cannot_read_records_can_still_see_and_release_locks() {
     for (words, expected, text) in [
         ("status a", 0, "State:   held"),
         ("status a --done-within 1h", 77, "State:   held"),
-        ("release a --force", 0, "released"),
     ] {
         let (status, out, err) = parts(tenure(&store, words, None).output());
         assert!(
@@ -284,7 +292,62 @@ fn user_who_cannot_read_records_can_still_see_and_release_locks() {
             "{out}{err}"
         );
     }
+    assert_eq!(json(&store, "release a --force")["freed"], true);
     assert_eq!(run(&store, "a --once 1h"), (77, false));
+}
+
+#[test]
+fn job_that_exits_with_0_at_a_signal_is_not_done_unless_it_has_drained() {
+    for (options, signal, is_done) in [
+        ("--once 1h", "TERM", false),
+        ("--once-per 12mo", "INT", false),
+        ("--once 1h --drain", "TERM", true),
+    ] {
+        let store = Redis::start();
+        let files = MarkerFiles::new();
+        let log = files.path("log");
+        let line = format!(
+            "trap 'exit 0' TERM INT; kill -{signal} $PPID
+            until grep -q 'to finish' {}; do sleep 0.02; done",
+            log.display()
+        );
+        let job = tenure(&store, &format!("run a {options}"), Some(&line));
+        assert_eq!(
+            job.start_with_stderr(&log).wait_for_all().success(),
+            is_done
+        );
+        assert_eq!(run(&store, &format!("a {options}")), (0, !is_done));
+    }
+}
+
+#[test]
+fn quiet_run_prints_its_errors() {
+    let store = Redis::start();
+    let lose = concat!(
+        env!("CARGO_BIN_EXE_tenure"),
+        " release a --force >&- 2>&-; sleep 100"
+    );
+    for (words, line, status, text) in [
+        ("run a -q no-such-program", None, 127, "was not found"),
+        (
+            "run a -q --store redis+unix:///none true",
+            None,
+            69,
+            "/none",
+        ),
+        ("run a -q --pass-store", Some(lose), 76, "was lost"),
+    ] {
+        let (found, _, err) = parts(tenure(&store, words, line).output());
+        assert!(found == status && err.contains(text), "{found}: {err}");
+    }
+}
+
+#[test]
+fn negative_number_is_a_name() {
+    let store = Redis::start();
+    assert_eq!(run(&store, "-1 --also -2 --once 1h"), (0, true));
+    assert_eq!(tenure(&store, "run -1 -- true", None).code(), Some(0));
+    assert_eq!(json(&store, "status -1")["last_run"]["succeeded"], true);
 }
 
 #[test]

@@ -26,6 +26,10 @@ pub(crate) fn replica(
     let (period, folder) = (files.read("period"), files.path_string(""));
     let script = format!("cd {folder}; echo $TENURE_PERIOD_START >>runs; {job}");
     let mut arguments = vec!["schedule", "a", "--once-per", &period, "--retry-after=1s"];
+    // A new job would wait for the next period.
+    if !options.contains("--start-within") && !files.has("waits if new") {
+        arguments.push("--start-within=2d");
+    }
     arguments.extend(options.split_whitespace().chain(["sh", "-c", &script]));
     let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
     tenure.env("TZ", "UTC").start_with_stderr(&files.path(log))
@@ -141,8 +145,17 @@ fn late_start_is_skipped_on_request() {
 }
 
 #[test]
-fn loop_says_where_and_when_it_runs_and_that_a_run_is_late() {
+fn loop_says_where_and_when_it_runs_and_that_a_job_is_new_or_late() {
     let (store, files) = (&Redis::start(), MarkerFiles::new());
+    files.write("waits if new", "");
+    let new = replica(store, &files, "a", "", "");
+    wait_for_message(&files, "a", "it is new, so its first run is at");
+    stop(new);
+    assert!(!files.has("runs"));
+
+    // A run for another period makes the job known.
+    let earlier = ["a", "--once-per=12mo", "--time-zone=Etc/GMT-14", "false"];
+    assert_eq!(Tenure::run(store, &earlier).code(), Some(1));
     let late = replica(store, &files, "a", "", "");
     wait_for_message(&files, "a", "status 0");
     stop(late);
@@ -433,4 +446,43 @@ fn later_runs_can_write_to_an_input_that_is_open_for_writing() {
     let _loop = loop_in_script(&store, &files, job, "$LOOP <>input");
     wait_until("two runs have ended", || files.read("runs").len() >= 2);
     assert!(files.read("input").contains("more\nmore\n"));
+}
+
+#[test]
+fn pipe_with_data_is_refused_before_a_run_finds_it_empty() {
+    let late = "until [ -e began ]; do sleep 0.02; done; echo rows";
+    let idle = "until [ -e began ]; do sleep 0.02; done";
+    for (writer, is_refused) in [
+        ("echo rows", true),
+        (late, true),
+        (":", false),
+        (idle, false),
+    ] {
+        let (store, files) = (Redis::start(), MarkerFiles::new());
+        // The job fails once. Then it would succeed without input.
+        let script = format!(
+            "({writer}) | {} schedule a --once-per 12mo --retry-after 1s \
+                -c '[ -e began ] && : >retried && kill $PPID && exit; : >began; cat; exit 1'",
+            env!("CARGO_BIN_EXE_tenure")
+        );
+        let mut command = tenure_support::clean_command("sh");
+        command.args(["-c", &script]).current_dir(files.path(""));
+        let output = command.env("TENURE_STORE", store.url()).output().unwrap();
+        assert_eq!(output.status.code() == Some(64), is_refused, "{output:?}");
+        assert!(is_refused || files.has("retried"));
+    }
+}
+
+#[test]
+fn loop_reaps_the_daemons_of_earlier_runs() {
+    let (store, files) = (Redis::start(), MarkerFiles::new());
+    let job = "setsid -f sh -c 'echo $$ >pid; while [ -e pid ]; do sleep 0.02; done'
+        until [ -s pid ]; do sleep 0.02; done";
+    let run = replica(&store, &files, "log", "", job);
+    wait_for_message(&files, "log", "status 0");
+    let daemon = std::path::Path::new("/proc").join(files.read("pid").trim());
+    assert!(daemon.exists());
+    std::fs::remove_file(files.path("pid")).unwrap();
+    wait_until("the daemon is reaped", || !daemon.exists());
+    stop(run);
 }

@@ -89,6 +89,36 @@ fn passwords_urls_and_tokens_are_never_shown() {
     }
 }
 
+#[test]
+fn password_of_the_option_is_shown_neither_by_ps_nor_by_an_error() {
+    const PASSWORD: &str = "pa55-of-an-option";
+    let redis = Redis::start();
+    let mut client = redis.0.client().unwrap();
+    client.config_set("requirepass", PASSWORD).unwrap();
+    let url = &format!(
+        "redis+unix://:{PASSWORD}@{}",
+        redis.0.socket_path().display()
+    );
+    let (joined, show) = (
+        &format!("--store={url}"),
+        "cat /proc/$PPID/comm /proc/$PPID/cmdline; env",
+    );
+    for (arguments, status, text) in [
+        (&["run", "a", "--store", url, "-c", show][..], 0, "tenure\n"),
+        (&["lead", "a", joined, "-c", show], 0, "--store=***"),
+        (&["doctor", url], 64, "unexpected argument"),
+        (&[url, "run"], 64, "unrecognized subcommand"),
+        (&["run", "a", "--wait", url, "true"], 64, "--wait"),
+        (&["run", "a", joined, url, "--", "true"], 127, "not found"),
+        (&["run", url, joined, "none"], 127, "not found"),
+    ] {
+        let (found, out, err) = crate::once::parts(Tenure::without_store(arguments).output());
+        let all = out + &err;
+        assert!(found == status && all.contains(text), "{found}: {all}");
+        assert!(!all.contains(PASSWORD), "{all}");
+    }
+}
+
 /// A server that requires a password, and the URL with the password.
 struct RedisWithPassword<'a>(&'a Redis, String);
 

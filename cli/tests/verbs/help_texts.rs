@@ -2,11 +2,11 @@
 
 use tenure_support::Folder;
 
-use crate::harness::{answer_of, output_of, tenure, tenure_on};
+use crate::harness::{answer_of, output_of, tenure};
 use crate::snapshots;
 
 /// All subcommands. The empty string stands for `tenure` itself.
-const SUBCOMMANDS: [&str; 14] = [
+const SUBCOMMANDS: [&str; 15] = [
     "",
     "run",
     "lead",
@@ -14,6 +14,7 @@ const SUBCOMMANDS: [&str; 14] = [
     "status",
     "list",
     "release",
+    "forget",
     "wait",
     "watch",
     "doctor",
@@ -145,7 +146,7 @@ fn command_that_is_not_found_gets_a_hint() {
         ("FOO=1", "use -c 'LINE'"),
         ("no-such-command", "(the lock is `a`)"),
     ] {
-        let mut command = tenure_on("sqlite:locks.db", &["run", "a", "--", program]);
+        let mut command = tenure(&["run", "a", "--store", "sqlite:locks.db", "--", program]);
         command
             .current_dir(folder.path())
             .env("PATH", "/usr/bin:/bin");

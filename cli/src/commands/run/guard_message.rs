@@ -21,6 +21,8 @@ pub(super) enum GuardMessage {
     Descendants(Vec<Identity>),
     /// The locks are valid for this long.
     TimeLeft(Duration),
+    /// Asks whether the group has got INT. The answer is one byte, 0 or 1.
+    WasInterrupted,
 }
 
 impl GuardMessage {
@@ -34,6 +36,7 @@ impl GuardMessage {
         match self {
             Self::Command(id) => id.as_raw_nonzero().to_string(),
             Self::Descendants(all) => Vec::from_iter(all.iter().map(Identity::to_string)).join(" "),
+            Self::WasInterrupted => "?".to_owned(),
             Self::TimeLeft(time) => format!("+{}", time.as_micros()),
         }
     }
@@ -42,6 +45,9 @@ impl GuardMessage {
         // A list that a full pipe has cut short can come before the `+`.
         if let Some((_, micros)) = line.split_once('+') {
             return Some(Self::TimeLeft(Duration::from_micros(micros.parse().ok()?)));
+        }
+        if line == "?" {
+            return Some(Self::WasInterrupted);
         }
         if let Ok(id) = line.parse() {
             return Pid::from_raw(id).map(Self::Command);

@@ -8,8 +8,9 @@ use tenure::once::Keep;
 
 use super::args::{RunArgs, ScheduleArgs};
 use super::events::EventLog;
+use super::input::PipeWatch;
 use super::messages::Messages;
-use super::outcome::RunResult;
+use super::outcome::{RunResult, process_or_thread_error};
 use super::runner::Runner;
 use super::schedule::ScheduledJob;
 use super::{once, program};
@@ -69,11 +70,15 @@ pub(super) fn schedule(
         Ok(job.introduce(store)?)
     })?;
 
+    // This comes only now, because the URL or the password may be read from standard input.
+    let input = PipeWatch::start().map_err(|error| process_or_thread_error(&error))?;
+
     loop {
         let keep = match job.wait(&runner.inbox)? {
             Ok(keep) => keep,
             Err(signal) => return Ok(RunResult::from_signal(signal)),
         };
+        input.check()?;
         let result = run_scheduled(&runner, &mut job, keep);
         if let Some(result) = job.conclude(result)? {
             return Ok(result);

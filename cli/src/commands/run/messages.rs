@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::args::RunArgs;
 use crate::exit::ExitError;
 use crate::output::LineWriter;
+use crate::secret_arguments::hide_passwords;
 
 /// How long to wait until messages and events are written. Without a timeout, a program that reads
 /// them slowly could block `tenure`.
@@ -53,6 +54,7 @@ impl Messages {
 
     /// Prints a message even if `--quiet` is set.
     pub(super) fn print_even_if_quiet(&self, text: &str) {
+        let text = hide_passwords(text);
         match &self.writer {
             Some(writer) => writer.write_line(format!("tenure: {text}")),
             None => drop(writeln!(stderr(), "tenure: {text}")),
@@ -60,7 +62,7 @@ impl Messages {
     }
 
     pub(super) fn print_failure(&self, failure: &ExitError) {
-        self.print(&failure.text);
+        self.print_even_if_quiet(&failure.text);
     }
 
     pub(super) fn flush(&self) {

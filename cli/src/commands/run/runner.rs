@@ -25,9 +25,9 @@ use super::schedule::ScheduledJob;
 use super::store_observer::StoreObserver;
 use super::supervise::Supervisor;
 use super::waiting::{self, WaitContext};
-use super::{command, refusal, signals};
+use super::{input, refusal, signals};
 use crate::exit::ExitError;
-use crate::store::{SelectedStore, StoreArgs};
+use crate::store::SelectedStore;
 
 /// What all runs of this process share.
 pub(super) struct Runner<'a> {
@@ -57,10 +57,7 @@ impl<'a> Runner<'a> {
         let terminal_signals = signals::spawn_signal_thread(Arc::clone(&current_sender))
             .map_err(|error| process_or_thread_error(&error))?;
 
-        let store = SelectedStore::find(&StoreArgs {
-            is_quiet: args.quiet,
-            ..args.store.clone()
-        })?;
+        let store = SelectedStore::find(&args.store)?;
         // This comes only now, because the URL or the password may be read from the terminal.
         terminal_signals
             .catch(args.foreground)
@@ -81,7 +78,7 @@ impl<'a> Runner<'a> {
             sender,
             inbox,
             current_sender,
-            owns_input: command::seek_input(SeekFrom::Current(0)) == Some(0),
+            owns_input: input::seek_input(SeekFrom::Current(0)) == Some(0),
         })
     }
 
@@ -211,7 +208,7 @@ impl<'a> Runner<'a> {
     pub(super) fn prepare_next_run(&mut self) {
         // With `psql < job.sql`, the next run would read nothing, and succeed.
         if self.owns_input {
-            command::rewind_input();
+            input::rewind_input();
         }
         // A failed write of this run must not keep the next one from starting.
         if let Err(error) = self.event_log.check_for_write_errors() {

@@ -6,7 +6,6 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use rustix::process::getpid;
 use tenure::once::{Keep, LastRun, Period, Schedule, ScheduledRun};
 use tenure::{Error, Held};
 use tenure_client::internal::{Admission, Clocks, NotDue, Plan, Span, Step, Timetable, admit};
@@ -17,7 +16,7 @@ use super::inbox::RunEvent;
 use super::messages::Messages;
 use super::outcome::{RunResult, WaitResult};
 use super::waiting::handle_signal;
-use super::{command, program, signals};
+use super::{orphans, program, signals};
 use crate::exit::{self, ExitError, ProcessExit};
 use crate::last_run;
 use crate::output::{Timestamp, format_duration};
@@ -127,13 +126,12 @@ impl<'a> ScheduledJob<'a> {
                 Step::Request(keep) => return Ok(Ok(keep)),
                 Step::Sleep(time) => time,
             };
+            orphans::reap_between_runs();
             if let Ok(RunEvent::Signal(signal)) = inbox.recv_timeout(time)
                 && handle_signal(signal).is_err()
             {
                 return Ok(Err(signal));
             }
-            // As PID 1, this process inherits orphans between the runs too.
-            while command::next_change(getpid()).is_some() {}
         }
     }
 
@@ -234,7 +232,13 @@ impl<'a> ScheduledJob<'a> {
             .timetable
             .end_run(clocks(self.started_at), has_succeeded);
         let status = result.process_exit.status();
-        self.report(&format!("has ended with status {status}"), next);
+        let what = format!("has ended with status {status}");
+        if self.args.run.at_most_once && matches!(next, NotDue::Pause(_)) {
+            let text = format!("`{}` {what}; --at-most-once allows no retry", self.name);
+            self.messages.print(&text);
+        } else {
+            self.report(&what, next);
+        }
         Ok(None)
     }
 
@@ -265,6 +269,7 @@ impl<'a> ScheduledJob<'a> {
             NotDue::Done => format!("the next period begins at {end}"),
             NotDue::PeriodOver => "the period is over".to_owned(),
             NotDue::TooLate => format!("too late for --start-within, so waiting until {end}"),
+            NotDue::New => format!("it is new, so its first run is at {end}"),
             NotDue::Pause(time) => format!("trying again in {}", format_duration(time)),
             NotDue::GivenUp(count) => format!(
                 "giving up after attempt {count}, until {end}; to try sooner, use tenure run \

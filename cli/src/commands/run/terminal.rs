@@ -2,7 +2,7 @@
 //! foreground. Only the foreground process group can read from a terminal.
 
 use std::fs::File;
-use std::io::{IsTerminal as _, stdin, stdout};
+use std::io::{IsTerminal as _, stderr, stdin, stdout};
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use nix::unistd;
@@ -11,6 +11,7 @@ use rustix::process::{Pid, getpgid, getpgrp, getsid, test_kill_process_group};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use signal_hook::consts::SIGTSTP;
 
+use super::input::is_pipe;
 use super::tree::belongs_to_shell;
 
 /// The controlling terminal of this process.
@@ -34,14 +35,14 @@ impl Terminal {
         })
     }
 
-    /// Returns whether both standard input and standard output are terminals, which suggests that
-    /// the command is interactive.
+    /// Returns whether the command gets the terminal at once. A program can check that before it
+    /// asks a question.
     ///
-    /// `tenure` moves an interactive command to the foreground at once. A command in a pipeline
-    /// stays in the background until it uses the terminal, because another program in the pipeline,
-    /// such as `less`, may need the terminal.
-    pub(super) fn has_terminal_input_and_output() -> bool {
-        stdin().is_terminal() && stdout().is_terminal()
+    /// A command in a pipeline stays in the background until it uses the terminal, because another
+    /// program in the pipeline, such as `less`, may need the terminal.
+    pub(super) fn is_for_command() -> bool {
+        let is_in_pipeline = || is_pipe(stdout()) || is_pipe(stderr());
+        stdin().is_terminal() && (stdout().is_terminal() || !is_in_pipeline())
     }
 
     /// Makes `group` the foreground process group of the terminal. Does nothing if `tenure` itself

@@ -166,8 +166,11 @@ fn check_command(outside: &Path, source: &[&str]) {
     run.args(["run", "demo", "--pass-store", "--"]).arg(&tenure);
     run.args(["status", "demo", "--json"]);
     let status = output(
-        run.env("TENURE_STORE", "sqlite:locks.db")
-            .current_dir(outside),
+        run.env(
+            "TENURE_STORE",
+            format!("sqlite:{}/locks.db", outside.display()),
+        )
+        .current_dir(outside),
     );
     assert!(status.contains(r#""held":true"#), "{status}");
 }

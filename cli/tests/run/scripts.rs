@@ -1,0 +1,222 @@
+//! Scripts as people write them, and what each end of a run does to the process that they start.
+
+use std::fs;
+use std::thread;
+
+use rustix::process::Signal;
+use tenure_support::assert_in_time;
+
+use crate::harness::{MarkerFiles, Run, SqliteFile, Store as _, TIMEOUT, Tenure, eventually};
+use Kind::{Daemon, Foreground, InGroup, Work};
+
+/// What happens to the process.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Kind {
+    /// The lock waits for it after a normal end or a failure. TERM and a loss stop it.
+    Work,
+    /// The script itself waits for it. TERM and a loss stop it.
+    Foreground,
+    /// It survives a normal end and a failure, without a wait. TERM and a loss stop it.
+    InGroup,
+    /// It survives every end, without a wait.
+    Daemon,
+}
+
+const SCRIPTS: [(&str, Kind); 32] = [
+    ("sh work &", Work),
+    ("sh work >log &", Work),
+    ("sh work 2>/dev/null &", Work),
+    ("(sh work &)", Work),
+    ("cd . && sh work &", Work),
+    ("{ sh work; echo done; } &", Work),
+    ("sh work | cat &", Work),
+    ("echo a | xargs -P 2 sh work &", Work),
+    ("for i in 1; do sh work; done &", Work),
+    ("(trap '' TERM; sh work) &", Work),
+    ("bash -c 'echo rows > >(sh work)'", Work),
+    ("bash -c 'set -m; sh work &'", Work),
+    ("timeout 1h sh work &", Work),
+    ("(timeout 1h sh work &)", Work),
+    ("timeout 1h sh -c 'sh work &'", Work),
+    ("sh work", Foreground),
+    ("timeout 1h sh work >log 2>&1", Foreground),
+    ("setsid -w sh work", Foreground),
+    ("sh work >log 2>&1 &", InGroup),
+    ("sh work >/dev/null 2>&1 &", InGroup),
+    ("nohup sh work &", InGroup),
+    ("nohup sh work >log 2>&1 &", InGroup),
+    ("cd . && nohup sh work >log 2>&1 &", InGroup),
+    ("sleep 100 & nohup sh work >log 2>&1 &", InGroup),
+    ("setsid -f sh work", Daemon),
+    ("setsid -f sh work >log 2>&1", Daemon),
+    ("setsid sh work &", Daemon),
+    ("setsid nohup sh work >log 2>&1 &", Daemon),
+    ("cd . && setsid sh work &", Daemon),
+    ("(setsid sh work &)", Daemon),
+    ("timeout 1h sh -c 'nohup sh work >log 2>&1 &'", Daemon),
+    ("bash -c 'set -m; nohup sh work >log 2>&1 &'", Daemon),
+];
+
+/// Runs until its file is gone, and shows on request that it still works.
+const PROCESS: &str =
+    "echo $$ >>pids; while [ -e work ]; do [ -e ping ] && : >pong; sleep 0.1; done; : >finished";
+pub(crate) const WAITING: &str = "the command has ended; waiting up to";
+
+struct Job {
+    run: Run,
+    store: SqliteFile,
+    files: MarkerFiles,
+}
+
+impl Job {
+    /// `options` begins with the subcommand. The script continues with `end` once the process runs.
+    fn start(shell: &str, options: &str, line: &str, end: &str) -> Job {
+        let (store, files) = (SqliteFile::new(), MarkerFiles::new());
+        files.write("work", PROCESS);
+        let folder = files.path_string("");
+        let script =
+            format!("cd {folder}; {line}\nuntil [ -s pids ]; do sleep 0.02; done; : >ready\n{end}");
+        let mut arguments = Vec::from_iter(options.split(' '));
+        arguments.extend(["a", "--verbose", "--grace=1s", "--", shell, "-c", &script]);
+        let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
+        let run = tenure.start_with_stderr(&files.path("messages"));
+        assert!(eventually(TIMEOUT, || files.read("pids").ends_with('\n')));
+        Job { run, store, files }
+    }
+
+    fn has_said(&self, text: &str) -> bool {
+        self.files.read("messages").contains(text)
+    }
+
+    fn assert_waits(&self) {
+        let has_ended = || self.store.remaining_lease("a").is_none();
+        eventually(TIMEOUT, || self.has_said(WAITING) || has_ended());
+        assert!(self.has_said(WAITING), "the lock does not wait");
+    }
+
+    fn assert_survives(&self) {
+        self.files.write("ping", "");
+        self.files.wait_for("pong");
+    }
+
+    fn assert_stopped(&self) {
+        let has_ended = |id| {
+            let stat = fs::read_to_string(format!("/proc/{id}/stat"));
+            stat.ok().is_none_or(|stat| stat.contains(") Z "))
+        };
+        let pids = self.files.read("pids");
+        let have_ended = eventually(TIMEOUT, || pids.lines().all(has_ended));
+        assert!(have_ended, "the work goes on");
+    }
+}
+
+fn check_end(shell: &str, line: &str, kind: Kind, status: i32) {
+    let mut job = Job::start(shell, "run", line, &format!("exit {status}"));
+    if kind == Work {
+        job.assert_waits();
+    }
+    if let Work | Foreground = kind {
+        fs::remove_file(job.files.path("work")).unwrap();
+    }
+    assert_eq!(job.run.wait().code(), Some(status));
+    match kind {
+        Work | Foreground => assert!(job.files.has("finished")),
+        InGroup | Daemon => job.assert_survives(),
+    }
+    assert_eq!(job.has_said(WAITING), kind == Work);
+}
+
+fn check_stop(shell: &str, line: &str, kind: Kind, is_lost: bool) {
+    let mut job = Job::start(shell, "run", line, "sleep 100; exit");
+    if kind != Foreground {
+        job.files.wait_for("ready");
+    }
+    if is_lost {
+        let release = ["release", "a", "--force", "--store", &job.store.url()];
+        assert_eq!(Tenure::without_store(&release).code(), Some(0));
+    } else {
+        job.run.signal(Signal::TERM);
+    }
+    assert_eq!(job.run.wait().code(), is_lost.then_some(76));
+    match kind {
+        Daemon => job.assert_survives(),
+        _ => job.assert_stopped(),
+    }
+}
+
+fn check_all(check: impl Fn(&str, &str, Kind) + Sync) {
+    for shell in ["dash", "bash"] {
+        for scripts in SCRIPTS.chunks(8) {
+            thread::scope(|scope| {
+                for (line, kind) in scripts {
+                    let thread = thread::Builder::new().name(format!("{shell}: {line}"));
+                    let check = || check(shell, line, *kind);
+                    thread.spawn_scoped(scope, check).unwrap();
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn normal_end_and_failure_wait_for_work_and_spare_services() {
+    check_all(|shell, line, kind| {
+        check_end(shell, line, kind, 0);
+        check_end(shell, line, kind, 3);
+    });
+}
+
+#[test]
+fn term_and_loss_stop_all_but_daemons() {
+    check_all(|shell, line, kind| {
+        check_stop(shell, line, kind, false);
+        check_stop(shell, line, kind, true);
+    });
+}
+
+#[test]
+fn stop_reaches_what_a_loop_starts_meanwhile() {
+    let line = "for i in $(seq 100); do timeout 1h sh work & done; wait";
+    for _ in 0..5 {
+        let mut job = Job::start("bash", "run", line, "");
+        job.run.signal(Signal::TERM);
+        job.run.wait();
+        job.assert_stopped();
+    }
+}
+
+#[test]
+fn wait_has_a_bound_at_which_only_a_leader_stops_the_work() {
+    // The wait takes half of the time limit.
+    let mut job = Job::start("sh", "run --time-limit=8s", "sh work &", "");
+    assert_in_time!(job.run.wait().code() == Some(0));
+    assert!(job.has_said("running without the lock"));
+    job.assert_survives();
+
+    let mut job = Job::start("sh", "lead", "sh work &", "");
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert!(job.has_said(&format!("{WAITING} 5 s")));
+    job.assert_stopped();
+}
+
+#[test]
+fn term_during_the_wait_stops_the_job_but_int_only_ends_the_wait() {
+    for (signal, is_done) in [(Signal::TERM, false), (Signal::INT, true)] {
+        let mut job = Job::start("sh", "run --once=1h", "sh work &", "");
+        job.assert_waits();
+        job.run.signal(signal);
+        assert_eq!(job.run.wait().success(), is_done);
+        match is_done {
+            true => job.assert_survives(),
+            false => job.assert_stopped(),
+        }
+        assert_eq!(crate::once::run(&job.store, "a --once=1h"), (0, !is_done));
+    }
+}
+
+#[test]
+fn script_can_wait_for_the_end_of_a_daemon_that_it_has_stopped() {
+    let stop = "kill $(cat pids); while kill -0 $(cat pids); do sleep 0.02; done";
+    let mut job = Job::start("sh", "run", "setsid -f sh work", stop);
+    assert_eq!(job.run.wait().code(), Some(0));
+}
