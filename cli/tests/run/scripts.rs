@@ -200,8 +200,9 @@ fn wait_has_a_bound_at_which_only_a_leader_stops_the_work() {
 }
 
 #[test]
-fn term_during_the_wait_stops_the_job_but_int_only_ends_the_wait() {
-    for (signal, is_done) in [(Signal::TERM, false), (Signal::INT, true)] {
+fn term_and_hup_during_the_wait_stop_the_job_but_int_only_ends_the_wait() {
+    for signal in [Signal::TERM, Signal::HUP, Signal::INT] {
+        let is_done = signal == Signal::INT;
         let mut job = Job::start("sh", "run --once=1h", "sh work &", "");
         job.assert_waits();
         job.run.signal(signal);
@@ -212,6 +213,21 @@ fn term_during_the_wait_stops_the_job_but_int_only_ends_the_wait() {
         }
         assert_eq!(crate::once::run(&job.store, "a --once=1h"), (0, !is_done));
     }
+}
+
+#[test]
+fn schedule_does_not_record_work_that_outlasts_its_drain() {
+    let mut job = Job::start(
+        "sh",
+        "schedule --once-per=12mo --start-within=400d --drain",
+        "sh work &",
+        "",
+    );
+    job.assert_waits();
+    job.run.signal(Signal::TERM);
+    job.run.wait();
+    job.assert_stopped();
+    assert_eq!(crate::once::run(&job.store, "a --once-per=12mo"), (0, true));
 }
 
 #[test]

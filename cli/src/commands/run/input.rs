@@ -36,10 +36,14 @@ impl PipeWatch {
             let (reader, mut writer) = io::pipe()?;
             nix::unistd::dup2_stdin(reader)?;
             let has_had_data = Arc::clone(&has_had_data);
-            let relay = move || {
+            let relay = move || loop {
                 retry_on_intr(|| poll(&mut [PollFd::new(&input, PollFlags::IN)], None))?;
                 has_had_data.fetch_or(has_data(&input), Ordering::SeqCst);
-                io::copy(&mut input, &mut writer)
+                match io::copy(&mut input, &mut writer) {
+                    // The writer of the pipe may have made it non-blocking.
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    ended => break ended,
+                }
             };
             let thread = thread::Builder::new().name("tenure-input".to_owned());
             thread.spawn(relay)?;
@@ -52,7 +56,8 @@ impl PipeWatch {
             false => Ok(()),
             true => Err(ExitError::usage(
                 "standard input is a pipe with data, which only one run could read; move the \
-                 pipeline into -c 'LINE', or add < FILE, or < /dev/null if the job needs no input",
+                 pipeline into the job, as in -- bash -o pipefail -c 'LINE', or add < FILE, or \
+                 < /dev/null if the job needs no input",
             )),
         }
     }
