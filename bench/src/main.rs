@@ -16,6 +16,7 @@ mod growth;
 mod measure;
 mod once;
 mod operations;
+mod replicas;
 mod startup;
 #[cfg(feature = "etcd")]
 mod swap;
@@ -42,6 +43,7 @@ usage: tenure-bench [COMMAND]
               what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,
               or `--features etcd` to leave out Kubernetes
   features    what the options of a lock cost
+  replicas    what waiting for a replica costs behind sentinels, beside `replicas=0`
   growth      an await under many locks; with `--features etcd`, also renewals of many permits of one name
   once        what a first run and a replay of `once` cost, beside a plain lock, on each kind of store
   databases [pairs] [tasks] [hand-over] [renewals] [names] [held]
@@ -66,6 +68,7 @@ fn main() -> ExitCode {
         ["swap", ref names @ ..] => swap::compare(names),
         ["busy"] => busy::compare(),
         ["features"] => on_the_newest(compare::features),
+        ["replicas"] => replicas::compare(),
         ["growth"] => growth::compare(),
         ["once"] => once::compare(),
         #[cfg(feature = "databases")]

@@ -6,7 +6,7 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::queries::{Queries, QueryId, QueryReply, QueryStep, ResultArgs, StoreFacts};
+use crate::queries::{Eviction, Queries, QueryId, QueryReply, QueryStep, ResultArgs, StoreFacts};
 use crate::record::Record;
 use crate::store::{Bytes, Command, Reply};
 use crate::time::{Tick, micros};
@@ -66,6 +66,7 @@ impl MemoryStore {
             QueryStep::Read { keys } => self.read(unix_us, keys),
             QueryStep::Scan { start, .. } => self.scan(unix_us, start),
             // This store has no settings to report.
+            QueryStep::Eviction { .. } => QueryReply::Eviction(Eviction::default()),
             QueryStep::StoreInfo => QueryReply::StoreInfo(StoreFacts::default()),
             QueryStep::StoredResult(args) => self.execute_result_step(unix_us, args),
             QueryStep::ForceRelease(release) => {

@@ -57,7 +57,7 @@ use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 use list::ListProgress;
 pub(crate) use list::ListedServers;
-pub use results::{ResultArgs, ResultChange};
+pub use results::{EvictedKeys, Eviction, ResultArgs, ResultChange};
 
 /// The maximum number of times that a list query starts over, as after a lost connection.
 const MAX_RESTARTS: u8 = 3;
@@ -100,6 +100,11 @@ pub enum Query {
         /// What to write. `None` reads the result.
         change: Option<ResultChange>,
     },
+    /// Returns whether the server that has a lock evicts keys. Only for Redis and Valkey.
+    Eviction {
+        /// The name of the lock, 1 to 1,024 bytes.
+        name: Bytes,
+    },
 }
 
 /// Identifies a query. Identifiers are never reused.
@@ -140,6 +145,11 @@ pub enum QueryStep {
     StoreInfo,
     /// Read or change a stored result. The reply to a change is [`QueryReply::ResultChanged`].
     StoredResult(ResultArgs),
+    /// Read whether the server evicts keys.
+    Eviction {
+        /// A key of that server.
+        key: Bytes,
+    },
 }
 
 impl QueryStep {
@@ -149,7 +159,10 @@ impl QueryStep {
         match self {
             QueryStep::ForceRelease(_) => true,
             QueryStep::StoredResult(args) => args.change == Some(ResultChange::forget()),
-            QueryStep::Read { .. } | QueryStep::Scan { .. } | QueryStep::StoreInfo => false,
+            QueryStep::Read { .. }
+            | QueryStep::Scan { .. }
+            | QueryStep::StoreInfo
+            | QueryStep::Eviction { .. } => false,
         }
     }
 }
@@ -188,6 +201,8 @@ pub enum QueryReply {
     StoredResult(Option<Bytes>),
     /// The reply to a [`ResultChange`].
     ResultChanged(bool),
+    /// Whether the server evicts keys.
+    Eviction(Eviction),
 }
 
 impl QueryReply {
@@ -234,6 +249,7 @@ pub(crate) struct PartialQueryReply {
     pub(crate) now_ms: u64,
     pub(crate) queue: QueueInfo,
     pub(crate) facts: StoreFacts,
+    pub(crate) evicted_keys: Option<EvictedKeys>,
 }
 
 #[derive(Clone)]
@@ -315,6 +331,16 @@ impl Queries {
         Some(&self.pending.get(&id)?.step)
     }
 
+    /// Returns the change that a query makes, if replicas have to confirm it.
+    pub(crate) fn change_to_confirm(&self, id: QueryId) -> Option<&ResultChange> {
+        match self.step(id)? {
+            QueryStep::StoredResult(args) => {
+                args.change.as_ref().filter(|it| it.needs_confirmation)
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the queries whose time is over.
     pub(crate) fn overdue(&self, now: Tick) -> impl Iterator<Item = QueryId> {
         let deadlines = self.deadlines.iter();
@@ -383,6 +409,9 @@ impl Queries {
             Query::ForceRelease { name } => force_release(self.key_of(name)?, None),
             Query::ReleaseByToken { name, token } => force_release(self.key_of(name)?, Some(token)),
             Query::StoreInfo => QueryStep::StoreInfo,
+            Query::Eviction { name } => QueryStep::Eviction {
+                key: self.key_of(name)?,
+            },
             Query::StoredResult { name, change } => QueryStep::StoredResult(ResultArgs {
                 key: self.key_of(name)?,
                 change: change.clone(),
@@ -461,6 +490,7 @@ impl Queries {
                 }
                 QueryReply::ForceRelease(removed) => Answer::Removed(removed),
                 QueryReply::StoreInfo(facts) => Answer::StoreInfo(facts),
+                QueryReply::Eviction(eviction) => Answer::Eviction(eviction),
                 QueryReply::StoredResult(result) => Answer::StoredResult(result),
                 QueryReply::ResultChanged(is_changed) => Answer::ResultChanged(is_changed),
                 _ => return,

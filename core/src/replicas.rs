@@ -1,7 +1,7 @@
 //! Support for waiting until replicas have confirmed a write.
 //!
-//! If a lease requires replicas, the client sends `WAIT n ms` on the same connection after every
-//! write. The server then waits until `n` replicas have received the write, but at most `ms`
+//! If a lease requires replicas, the client sends `WAIT n ms` on the same connection after its
+//! writes. The server then waits until `n` replicas have received the write, but at most `ms`
 //! milliseconds. If the write must also be on disk, the client sends `WAITAOF 1 n ms` instead.
 //!
 //! The client treats the write as failed if fewer than `n` replicas confirm it, or if the server
@@ -27,6 +27,10 @@ use core::time::Duration;
 
 /// The highest number of replicas that a lease can require.
 pub(crate) const MAX_REPLICAS: u8 = 15;
+
+/// An idle server looks at its timeouts ten times a second, so a wait can end this much too late.
+#[cfg(feature = "alloc")]
+pub(crate) const LATENESS_MS: u64 = 100;
 
 /// How many replicas must confirm each write, and how long to wait for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

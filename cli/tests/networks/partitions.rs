@@ -159,15 +159,12 @@ fn start_sentinels(hosts: &Hosts, down_after_ms: u32) -> (String, Vec<Process>) 
     (format!("redis+sentinel://{}/main", hosts.list("")), servers)
 }
 
-/// Checks that `doctor` is content only with the setting that prevents two holders.
+/// Checks that `doctor` is content unless the URL allows two holders.
 fn check_advice_on_replicas(hosts: &Hosts, url: &str) {
     let advice = hosts.doctor(url, "old-primary");
-    assert!(
-        advice.starts_with("warn") && advice.contains("replicas=1"),
-        "{advice}"
-    );
-    let advice = hosts.doctor(&format!("{url}?replicas=1"), "old-primary");
     assert!(advice.starts_with("ok"), "{advice}");
+    let advice = hosts.doctor(&format!("{url}?replicas=0"), "old-primary");
+    assert!(advice.starts_with("warn"), "{advice}");
 }
 
 fn default_sentinels() {
@@ -186,8 +183,8 @@ fn quick_sentinels() {
     let (url, _servers) = start_sentinels(&hosts, 5_000);
     check_advice_on_replicas(&hosts, &url);
     let rows = [
-        ("", Before, WithinLease(33)),
-        ("", JustAfter, WithinLease(33)),
+        ("", Before, Never),
+        ("", JustAfter, Never),
         ("&replicas=1", Before, Never),
         ("&replicas=1", JustAfter, Never),
     ];
@@ -244,8 +241,9 @@ fn cluster() {
     let url = format!("redis+cluster://{}", hosts.list(""));
     check_advice_on_replicas(&hosts, &url);
     let rows = [
-        ("", Before, WithinLease(38)),
-        ("", JustAfter, WithinLease(38)),
+        ("", Before, Never),
+        ("", JustAfter, Never),
+        ("&replicas=0", JustAfter, WithinLease(38)),
         ("&replicas=1", Before, Never),
         ("&replicas=1", JustAfter, Never),
     ];

@@ -5,6 +5,7 @@ mod container;
 mod deadline;
 mod descendants;
 mod events;
+mod eviction;
 mod guard_process;
 mod harness;
 mod history;

@@ -34,10 +34,6 @@ pub(crate) trait Backend: Send + 'static {
     fn has_connection(&self) -> bool {
         self.is_connected()
     }
-    /// Returns whether a write counts only if a replica confirms it.
-    fn needs_replicas(&self, _now: Tick) -> bool {
-        false
-    }
     /// Sends or executes commands until there is an event to return. Never blocks. Returns `None`
     /// if there is nothing more to do for now.
     fn poll_backend_event(&mut self, now: Tick) -> Option<BackendEvent>;

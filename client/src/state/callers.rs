@@ -6,8 +6,12 @@ use std::sync::{Arc, TryLockError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tenure_core::commands::Risk;
 use tenure_core::config::Wait;
+use tenure_core::internal::replicas_of;
 use tenure_core::queries::{Answer, Query, QueryId};
+use tenure_core::redis::ConnectionEvent;
+use tenure_core::replicas::Replicas;
 use tenure_core::time::Tick;
 
 use super::backend::Backend;
@@ -15,6 +19,7 @@ use super::blocking_reader::{SharedReader, SocketReadPermit};
 use super::client_state::PendingQuery;
 use super::handle::{ClientOps, Task};
 use super::lock_state::{EndAction, LockState};
+use super::observer_events::ObserverEvent;
 use super::observer_events::{LockChange, report_request_start};
 use super::watchers::{self, WatcherId};
 use super::{Shared, without_blocking};
@@ -197,6 +202,14 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
         }
     }
 
+    fn report_risk(&self, risk: Risk) {
+        let event = ObserverEvent::Connection {
+            event: ConnectionEvent::Risk(risk),
+            is_repeat: false,
+        };
+        self.with_state(|state| state.observe(event));
+    }
+
     fn has_observers(&self) -> bool {
         !self.observers.is_empty()
     }
@@ -239,8 +252,8 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
         }
     }
 
-    fn needs_replicas(&self) -> bool {
-        self.lock().backend.needs_replicas(self.runtime.now())
+    fn replicas(&self, lock_state: &LockState) -> Option<Replicas> {
+        replicas_of(self.lock().backend.leases(), lock_state.id()?)
     }
 
     fn drain(&self) {

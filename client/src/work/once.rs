@@ -1,5 +1,6 @@
 //! Runs work once.
 
+mod eviction;
 mod methods;
 pub(crate) mod plan;
 pub(crate) mod spawned;

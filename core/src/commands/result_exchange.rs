@@ -24,6 +24,7 @@ pub(super) fn build_command(
     args.extend([Arg::Int(2), Arg::Bytes(&step.key), result_key, token]);
     if let Some((value, keep)) = &change.value {
         args.extend([Arg::Bytes(value), Arg::Int(micros(*keep).div_ceil(1_000))]);
+        args.extend(change.omits_ttl.then_some(Arg::Int(1)));
     }
     on_command(&args);
 }

@@ -122,7 +122,8 @@ pub struct Op {
     /// only the first does.
     pub waits: bool,
     /// Whether the lock may have been lost. This is the case after a notification or a reconnect,
-    /// until the client has checked the key.
+    /// until the client has checked the key. For an attempt: whether a restart of Redis may have
+    /// lost the lock of another holder.
     pub may_be_lost: bool,
 }
 

@@ -26,6 +26,8 @@ pub enum Answer {
     StoredResult(Option<Bytes>),
     /// The reply to a [`ResultChange`](super::ResultChange).
     ResultChanged(bool),
+    /// Whether the server evicts keys.
+    Eviction(super::Eviction),
 }
 
 /// Information about the key of a lock.

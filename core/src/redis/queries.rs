@@ -9,7 +9,11 @@ use crate::queries::{Queries, Query, QueryId};
 use crate::time::Tick;
 
 const HOOKS: QueryHooks = QueryHooks {
-    submit_step: |client, id| client.node.submit_query_step(&client.tables, id, &[]),
+    submit_step: |client, now, id| {
+        client
+            .node
+            .submit_query_step(now, &mut client.tables, id, &[])
+    },
     handle_reply: QueryExchange::handle_reply,
     handle_no_reply: Queries::handle_no_reply,
     handle_connection_failed: Queries::handle_connection_failed,

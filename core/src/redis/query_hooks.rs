@@ -15,7 +15,7 @@ use crate::store::ErrorText;
 use crate::time::Tick;
 
 pub(super) struct QueryHooks {
-    pub(super) submit_step: fn(&mut RedisClient, QueryId),
+    pub(super) submit_step: fn(&mut RedisClient, Tick, QueryId),
     pub(super) handle_reply:
         fn(&Response<'_, QueryExchange>, Tick, &mut Queries, &mut LeaseTable, &mut Capabilities),
     pub(super) handle_no_reply: fn(&mut Queries, QueryId, bool, ConnectionFault),
@@ -27,7 +27,7 @@ pub(super) struct QueryHooks {
 impl QueryHooks {
     /// Before the first query.
     pub(super) const UNUSED: QueryHooks = QueryHooks {
-        submit_step: |_, _| {},
+        submit_step: |_, _, _| {},
         handle_reply: |_, _, _, _, _| {},
         handle_no_reply: |_, _, _, _| {},
         handle_connection_failed: Queries::note_connection_failure,

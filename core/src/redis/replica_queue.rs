@@ -13,11 +13,8 @@ use super::node::{MAX_UNSENT_BYTES, Node};
 use super::request_tag::RequestTag;
 use crate::commands::Exchange;
 use crate::leases::LeaseId;
-use crate::replicas::Replicas;
+use crate::replicas::{LATENESS_MS, Replicas};
 use crate::time::Tick;
-
-/// An idle server looks at its timeouts ten times a second, so a wait can end this much too late.
-const LATENESS_MS: u64 = 100;
 
 /// The leases with replicas whose operation is due.
 #[derive(Debug)]

@@ -15,7 +15,6 @@ pub(super) enum Topology {
         sentinels: Vec<NodeAddress>,
         name: Box<str>,
         login: ConnectionConfig,
-        trusts_primary: bool,
     },
 }
 

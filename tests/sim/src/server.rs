@@ -67,6 +67,8 @@ pub struct Server {
     /// The index of the server in its world.
     pub(crate) number: u64,
     pub(crate) restarts: u64,
+    /// The number of the latest connection since the start, as `HELLO` reports it.
+    last_id: u64,
     pub(crate) started: Tick,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) role: Role,
@@ -148,6 +150,7 @@ impl Server {
             next_sweep: None,
             number: 0,
             restarts: 0,
+            last_id: 0,
             started: Tick::ZERO,
             replicas: Vec::new(),
             role: Role::Primary,
@@ -164,6 +167,7 @@ impl Server {
         self.down = false;
         self.frozen = false;
         self.restarts += 1;
+        self.last_id = 0;
         self.started = started;
         self.forget_scripts();
         self.keys.restart(entries);
@@ -513,7 +517,11 @@ impl Server {
             ("mode", mode),
         ];
         fields.extend(matches!(self.role, Role::Replica).then_some(("role", "replica")));
-        ServerReply::Hello(fields)
+        self.last_id += 1;
+        let fields = fields
+            .into_iter()
+            .map(|(name, value)| (name, value.to_owned()));
+        ServerReply::Hello(fields.chain([("id", self.last_id.to_string())]).collect())
     }
 
     pub(crate) fn version(&self) -> &'static str {

@@ -6,7 +6,6 @@ use tenure::StoreInfo;
 
 use super::Check;
 use super::facts::{number, with_prefix};
-use super::redis::{check_confirmations, enough_confirmations};
 
 /// The lease of a lock, unless the user sets another.
 const DEFAULT_LEASE: Duration = Duration::from_secs(30);
@@ -72,8 +71,8 @@ fn check_time(setting: &str, timeout_ms: u64, further_ms: u64) -> Check {
 }
 
 /// Checks that a primary has a replica, and stops granting locks when it is cut off. The URL asks
-/// for the confirmation of `confirming` replicas.
-pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
+/// for the confirmation of `confirming` replicas, or leaves that to the default rule.
+pub(super) fn check_primary(info: &StoreInfo, confirming: Option<u64>) -> Vec<Check> {
     let Some(replicas) = number(info, "connected_slaves") else {
         return Vec::new();
     };
@@ -83,7 +82,7 @@ pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
             "a primary has no replica, so nothing can take over its locks",
             "add a replica",
         ),
-        _ => check_confirmations("", replicas, confirming),
+        _ => Check::ok("replication", "a replica can take over the locks"),
     };
 
     // The server reports this number only if `min-replicas-to-write` is set.
@@ -91,10 +90,9 @@ pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
     let of_server = good.map_or(0, |_| number(info, "min_replicas_to_write").unwrap_or(1));
     // Both the server and the URL can demand replicas. The higher number counts.
     let (needed, setting) =
-        (of_server, "min-replicas-to-write").max((confirming, "the URL asks for"));
+        (of_server, "min-replicas-to-write").max((confirming.unwrap_or(0), "the URL asks for"));
 
     // A failover turns one replica into the primary. So there must be one more than `needed`.
-    let enough = enough_confirmations(replicas);
     let old_primary = match good.unwrap_or(replicas) {
         0 if needed == 0 => return vec![replication],
         good if good < needed => Check::fail(
@@ -113,18 +111,18 @@ pub(super) fn check_primary(info: &StoreInfo, confirming: u64) -> Vec<Check> {
                 needed.saturating_add(1)
             ),
         ),
-        _ if confirming >= enough => {
-            Check::ok("old-primary", "stops granting locks when it is cut off")
-        }
-        _ => Check::warn(
+        _ if confirming == Some(0) => Check::warn(
             "old-primary",
-            "a primary that is cut off grants locks for a while, so a lock can have two holders",
-            format!(
-                "add replicas={enough} to the URL of all clients; a primary then needs {} \
-                 replicas, so that enough are left after a failover",
-                enough + 1
-            ),
+            "with replicas=0, a primary that is cut off grants locks, so a lock can have two holders",
+            "remove replicas=0 from the URL, unless the locks must not wait for a replica",
         ),
+        _ if info.fact("may_wait") == Some("no") => Check::warn(
+            "old-primary",
+            "this user may not send WAIT, so a primary that is cut off grants locks, and a lock can \
+             have two holders",
+            "allow +wait for this user",
+        ),
+        _ => Check::ok("old-primary", "stops granting locks when it is cut off"),
     };
     vec![replication, old_primary]
 }
@@ -185,14 +183,6 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
         ));
     }
 
-    if info.fact("may_wait") == Some("no") {
-        checks.push(Check::warn(
-            "partition",
-            "this user may not send WAIT, so a holder that is cut off with the primary goes on \
-             until the network heals",
-            "allow +wait for this user",
-        ));
-    }
     let timeout_ms = number(info, "down_after_ms");
     checks.extend(timeout_ms.map(|ms| check_time("down-after-milliseconds", ms, 2_000)));
     checks
@@ -237,18 +227,17 @@ mod tests {
     }
 
     #[test]
-    fn only_confirmations_stop_an_old_primary_in_time() {
-        let status = |facts: &[_], confirming| check_primary(&info(facts), confirming)[1].status;
+    fn default_rule_stops_an_old_primary_and_needs_no_spare_replica() {
+        let status =
+            |facts: &[_], confirming: Option<_>| check_primary(&info(facts), confirming)[1].status;
         let (replicas, good) = (("connected_slaves", "2"), "min_slaves_good_slaves");
+        assert_eq!(status(&[("connected_slaves", "1")], None), Ok);
+        assert_eq!(status(&[replicas, ("may_wait", "no")], None), Warn);
+        let status = |facts: &[_], confirming| status(facts, Some(confirming));
         assert_eq!(
             [0, 1, 2, 3].map(|it| status(&[replicas], it)),
             [Warn, Ok, Warn, Fail]
         );
-        assert_eq!(
-            [1, 2].map(|it| status(&[("connected_slaves", "4")], it)),
-            [Warn, Ok]
-        );
-        assert_eq!(status(&[replicas, (good, "2")], 0), Warn);
         assert_eq!(status(&[replicas, (good, "2")], 1), Ok);
         assert_eq!(status(&[replicas, (good, "0")], 0), Fail);
         assert_eq!(status(&[replicas, (good, "1")], 1), Warn);

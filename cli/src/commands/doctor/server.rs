@@ -123,7 +123,7 @@ impl CheckedStore {
             times,
         }: &Examination,
     ) -> Vec<Check> {
-        let confirming = replicas_of_url(&self.config).into();
+        let confirming = replicas_of_url(&self.config).map(u64::from);
         match (self.config.store_kind(), info.fact("topology")) {
             ("sqlite", _) => sqlite::check_sqlite_file(info, cfg!(target_os = "linux")),
             ("redis", Some("cluster")) => cluster::check(&self.config, info),

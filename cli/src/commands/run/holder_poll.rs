@@ -32,7 +32,7 @@ pub(super) struct Probe {
 impl Probe {
     pub(super) fn new(args: &RunArgs, config: &Config) -> Probe {
         let timeout = args.replica_timeout(internal::reply_timeout(config));
-        let needs_replicas = args.replicas.is_some() || internal::replicas_of_url(config) > 0;
+        let needs_replicas = args.replicas.is_some() || internal::replicas_of_url(config) > Some(0);
         let mut options = LockOptions::new().lease(PROBE_LEASE);
         if needs_replicas {
             // Replicas get a tenth of a lease, and must get as long as for the lock itself.

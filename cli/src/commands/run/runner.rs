@@ -134,7 +134,7 @@ impl<'a> Runner<'a> {
         let waiting = WaitContext {
             args,
             locks: &locks,
-            has_replicas_in_url: internal::replicas_of_url(store.config()) > 0,
+            has_replicas_in_url: internal::replicas_of_url(store.config()) > Some(0),
             probe: Probe::new(args, store.config()),
             sender,
             inbox,

@@ -68,9 +68,10 @@ impl Late {
             return Ok(false);
         }
         let token = lock.token().ok_or(Error::NotHeld)?;
-        let value = record.map(|bytes| (bytes, rest_of_keep));
-        let change = ResultChange::by_holder(token.as_str().into(), value);
-        change_record(&lock, &change, true).await.map(|()| true)
+        let mut change = change.clone();
+        change.token = Some(token.as_str().into());
+        change.value = record.map(|bytes| (bytes, rest_of_keep));
+        change_record(&lock, change).await.map(|()| true)
     }
 
     /// The limits and the fence of the run concern only its work.

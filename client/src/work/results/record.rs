@@ -92,6 +92,13 @@ impl Record {
     }
 }
 
+/// Returns whether these bytes are the record of a period, and their time is over. A cache keeps
+/// such a record without a TTL, so it is still there.
+pub(crate) fn is_overdue_period(bytes: &[u8], now_ms: u64) -> bool {
+    let now = UNIX_EPOCH + Duration::from_millis(now_ms);
+    parse(bytes).is_some_and(|(run, _)| run.period_start.is_some() && run.kept_until <= Some(now))
+}
+
 fn parse(record: &[u8]) -> Option<(LastRun, Option<NoResult>)> {
     let head = record.split(|byte| *byte == b'\n').next()?;
     let size = record.len().checked_sub(head.len() + 1)?;

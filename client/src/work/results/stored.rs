@@ -6,6 +6,7 @@ use tenure_core::error::{ConnectionFault, Failure, StoreFault};
 use tenure_core::queries::{Answer, ResultChange};
 use tenure_core::store::Bytes;
 
+use super::record::is_overdue_period;
 use crate::api::lock::Held;
 use crate::api::queries::QueryFuture;
 use crate::state::handle::Handle;
@@ -13,6 +14,9 @@ use crate::types::error::{Error, Reason};
 
 pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Bytes>, Error> {
     Ok(match QueryFuture::result(handle, name, None).await? {
+        Answer::StoredResult(Some(bytes)) if handle.client.may_evict => {
+            (!is_overdue_period(&bytes, handle.ops()?.unix_ms())).then_some(bytes)
+        }
         Answer::StoredResult(bytes) => bytes,
         _ => {
             debug_assert!(false, "a read is answered with a result");
@@ -21,31 +25,13 @@ pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Opti
     })
 }
 
-/// Makes one attempt. With `needs_confirmation`, the record gets that of the replicas if its lock
-/// does.
-pub(crate) async fn change_record(
-    held: &Held,
-    change: &ResultChange,
-    needs_confirmation: bool,
-) -> Result<(), Error> {
-    let answer = QueryFuture::result(&held.handle, held.name(), Some(change.clone()));
+/// Makes one attempt. The replicas that confirm the lock confirm the record too.
+pub(crate) async fn change_record(held: &Held, mut change: ResultChange) -> Result<(), Error> {
+    change.replicas = held.handle.ops()?.replicas(&held.lock_state);
+    let answer = QueryFuture::result(&held.handle, held.name(), Some(change));
     if answer.await? != Answer::ResultChanged(true) {
         // The renewal finds out who has the lock, and its error says so.
         return Err(held.renew_now().await.err().unwrap_or(Error::NotHeld));
-    }
-    if !needs_confirmation || !held.handle.ops()?.needs_replicas() {
-        return Ok(());
-    }
-    // Replicas apply writes in order, so a confirmed renewal confirms the record too, unless a
-    // failover came between the two.
-    held.renew_now().await?;
-    let written: Option<Bytes> = change.value.as_ref().map(|(bytes, _)| bytes.clone());
-    let found = QueryFuture::result(&held.handle, held.name(), None).await?;
-    if found != Answer::StoredResult(written) {
-        return Err(Error::from_failure(
-            Failure::Connection(ConnectionFault::Closed),
-            Some("the record of the run was lost in a failover".into()),
-        ));
     }
     Ok(())
 }

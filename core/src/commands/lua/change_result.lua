@@ -6,6 +6,7 @@
 -- ARGV[1]  the token of the holder, or '' to remove the result whoever holds the lock
 -- ARGV[2]  optional: the new result. Without it, the result is removed
 -- ARGV[3]  optional: its TTL in ms
+-- ARGV[4]  optional: if it is given, the result gets no TTL after all
 
 --#include fragments/ruvio.lua
 if ARGV[1] == '' then
@@ -28,5 +29,9 @@ end
 
 -- A full server refuses SET only as the first write of a script, so PEXPIRE comes first.
 redis.pcall('PEXPIRE', KEYS[2], ARGV[3])
-redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[3])
+if ARGV[4] then
+  redis.call('SET', KEYS[2], ARGV[2])
+else
+  redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[3])
+end
 return 1

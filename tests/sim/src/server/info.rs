@@ -66,6 +66,10 @@ impl Server {
             for (name, value) in self.lines(section, now) {
                 let _ = write!(text, "{name}:{value}\r\n");
             }
+            // A frozen replica stays online for a minute.
+            for at in (0..self.replicas.len()).filter(|_| section == "Replication") {
+                let _ = write!(text, "slave{at}:ip=replica{at},state=online,offset=1\r\n");
+            }
         }
         ServerReply::Text(text)
     }
@@ -113,7 +117,7 @@ impl Server {
                 ],
                 _ => vec![
                     ("role", "master".to_owned()),
-                    ("connected_slaves", "0".to_owned()),
+                    ("connected_slaves", self.replicas.len().to_string()),
                 ],
             },
         }

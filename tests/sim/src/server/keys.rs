@@ -46,7 +46,7 @@ pub enum ServerReply {
     /// A simple string.
     Simple(&'static str),
     /// The reply to `HELLO`.
-    Hello(Vec<(&'static str, &'static str)>),
+    Hello(Vec<(&'static str, String)>),
     /// An array.
     Array(Vec<ServerReply>),
     /// A push in RESP3, and an array in RESP2.

@@ -6,6 +6,7 @@ use super::keys::ServerReply;
 use super::{Role, Server};
 
 pub(crate) const CHANNEL: &str = "+switch-master";
+pub(crate) const ELECTIONS: &str = "+elected-leader";
 
 /// What a sentinel knows, and who listens to it.
 pub(crate) struct SentinelState {
@@ -14,7 +15,10 @@ pub(crate) struct SentinelState {
     pub(crate) epoch: u64,
     pub(crate) hides_epoch: bool,
     pub(crate) replica_count: usize,
-    pub(crate) subscribers: BTreeSet<usize>,
+    pub(crate) is_promoting: bool,
+    pub(crate) hears_primary: bool,
+    /// Each connection with each of its channels.
+    pub(crate) subscribers: BTreeSet<(usize, Vec<u8>)>,
 }
 
 impl Server {
@@ -33,9 +37,10 @@ impl Server {
         let error = |text: &str| ServerReply::Error(text.to_owned());
         Some(match (name, args) {
             (b"HELLO" | b"AUTH" | b"CLIENT" | b"PING", _) => return None,
-            (b"SUBSCRIBE", [channel]) if channel == CHANNEL.as_bytes() => {
-                state.subscribers.insert(connection);
-                ServerReply::Push(vec![bulk("subscribe"), bulk(CHANNEL), ServerReply::Int(1)])
+            (b"SUBSCRIBE", [channel]) => {
+                state.subscribers.insert((connection, channel.clone()));
+                let channel = ServerReply::Bulk(channel.clone());
+                ServerReply::Push(vec![bulk("subscribe"), channel, ServerReply::Int(1)])
             }
             (b"SENTINEL", [what, wanted]) => {
                 let is_known = wanted == state.name.as_bytes();
@@ -46,9 +51,15 @@ impl Server {
                             ("down-after-milliseconds", "30000".to_owned()),
                             ("config-epoch", state.epoch.to_string()),
                             ("num-slaves", state.replica_count.to_string()),
+                            (
+                                "last-ping-sent",
+                                if state.hears_primary { "0" } else { "5000" }.to_owned(),
+                            ),
                         ];
+                        let promotion = ("failover-state", "wait_promotion".to_owned());
                         let fields = fields
                             .into_iter()
+                            .chain(state.is_promoting.then_some(promotion))
                             .filter(|(key, _)| !state.hides_epoch || *key != "config-epoch");
                         ServerReply::Map(fields.map(|(key, value)| (key.into(), value)).collect())
                     }

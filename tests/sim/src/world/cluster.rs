@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::World;
-use super::machine::{ServerHandle, twin};
+use super::machine::{ServerHandle, Snapshot, twin};
 use crate::server::Role;
 use crate::server::cluster::{ClusterNode, SLOT_COUNT, SlotMap, slot_of};
 use crate::server::keys::ServerModel;
@@ -139,6 +139,22 @@ impl Cluster {
         let source = state.index_of(old);
         let target = state.index_of(&new);
         state.hand_over(source, target, |_| true);
+        new
+    }
+
+    /// Gives the slots of `old` to a new node with the keys of a [replica](ServerHandle::take_replica).
+    /// All nodes learn that except `old`, which is cut off, and goes on serving its keys.
+    pub fn promote(&self, old: &ServerHandle, replica: Snapshot) -> ServerHandle {
+        let new = self.add_node();
+        new.fail_over(replica, 0);
+        let mut state = self.lock();
+        let (source, target) = (state.index_of(old), state.index_of(&new));
+        let owners = Arc::make_mut(&mut state.map).owners.iter_mut();
+        owners
+            .filter(|owner| **owner == source)
+            .for_each(|owner| *owner = target);
+        let others = (0..state.nodes.len()).filter(|index| *index != source);
+        others.for_each(|index| state.tell(index));
         new
     }
 

@@ -8,7 +8,7 @@ use crate::network::connection::Direction;
 use crate::server::Role;
 use crate::server::encode::encode;
 use crate::server::keys::{ServerModel, ServerReply};
-use crate::server::sentinel::{CHANNEL, SentinelState, bulk};
+use crate::server::sentinel::{CHANNEL, ELECTIONS, SentinelState, bulk};
 
 /// A handle to a simulated sentinel.
 ///
@@ -27,6 +27,8 @@ impl World {
             epoch: 0,
             hides_epoch: false,
             replica_count: 0,
+            is_promoting: false,
+            hears_primary: true,
             subscribers: BTreeSet::new(),
         };
         let server = self.server(host, ServerModel::Redis8);
@@ -43,33 +45,54 @@ impl Sentinel {
 
     /// Leaves the epoch out of the answers, as the discovery service of Redis Enterprise does.
     pub fn hide_epoch(&self) {
-        self.0.with(|server, _| {
-            if let Role::Sentinel(state) = &mut server.role {
-                state.hides_epoch = true;
-            }
-        });
+        self.with(|state| state.hides_epoch = true);
     }
 
     /// Sets how many replicas the sentinel knows. Default: 0.
     pub fn report_replicas(&self, count: usize) {
-        self.0.with(|server, _| {
-            if let Role::Sentinel(state) = &mut server.role {
-                state.replica_count = count;
-            }
+        self.with(|state| state.replica_count = count);
+    }
+
+    /// Reports that the primary answers no pings, until the sentinel learns of a new one.
+    pub fn miss_primary(&self) {
+        self.with(|state| state.hears_primary = false);
+    }
+
+    /// Publishes `+elected-leader` for the primary `name`. If that is its own, the sentinel reports
+    /// a promotion until it learns of a new primary.
+    pub fn begin_promotion(&self, name: &str) {
+        let primary = self.with(|state| {
+            state.is_promoting |= state.name == name;
+            state.primary.clone()
         });
+        self.publish(ELECTIONS, &format!("master {name} {primary} 6379"));
     }
 
     /// Changes the sentinel's answers, without telling its subscribers.
     pub fn learn(&self, epoch: u64, primary: &ServerHandle) {
-        self.switch(epoch, primary);
+        let primary = primary.host();
+        self.with(|state| {
+            (state.epoch, state.primary) = (epoch, primary);
+            (state.is_promoting, state.hears_primary) = (false, true);
+        });
     }
 
     /// Changes the sentinel's answers, and publishes `+switch-master`.
     pub fn announce(&self, epoch: u64, primary: &ServerHandle) {
-        let (text, subscribers) = self.switch(epoch, primary);
-        let message = ServerReply::Push(["message", CHANNEL, &text].map(bulk).into());
+        let new = primary.host();
+        let text = self.with(|state| format!("{} {} 6379 {new} 6379", state.name, state.primary));
+        self.learn(epoch, primary);
+        self.publish(CHANNEL, &text);
+    }
+
+    fn publish(&self, channel: &str, text: &str) {
+        let subscribers = self.with(|state| state.subscribers.clone());
+        let message = ServerReply::Push(["message", channel, text].map(bulk).into());
         let mut world = self.0.world.lock();
-        for id in subscribers {
+        for (id, _) in subscribers
+            .into_iter()
+            .filter(|(_, it)| it == channel.as_bytes())
+        {
             let connection = &world.connections[id];
             if !connection.dropped && !world.servers[self.0.id].1.frozen {
                 let bytes = encode(&message, connection.resp3);
@@ -78,17 +101,10 @@ impl Sentinel {
         }
     }
 
-    /// Returns the announcement and its receivers.
-    fn switch(&self, epoch: u64, primary: &ServerHandle) -> (String, BTreeSet<usize>) {
-        let new = primary.host();
-        self.0.with(|server, _| {
-            let Role::Sentinel(state) = &mut server.role else {
-                return Default::default();
-            };
-            let text = format!("{} {} 6379 {new} 6379", state.name, state.primary);
-            state.epoch = epoch;
-            state.primary = new;
-            (text, state.subscribers.clone())
+    fn with<T: Default>(&self, change: impl FnOnce(&mut SentinelState) -> T) -> T {
+        self.0.with(|server, _| match &mut server.role {
+            Role::Sentinel(state) => change(state),
+            _ => T::default(),
         })
     }
 }

@@ -6,8 +6,10 @@ mod idle;
 mod lists;
 mod memory;
 mod partitions;
+mod restarts;
 mod seeds;
 mod waiters;
+mod witnesses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -564,7 +566,8 @@ fn map_of_1000_nodes_with_a_range_for_each_slot_is_accepted() {
         let (client, locks) = connect(&world, CLUSTER).await;
         let _lock = locks.acquire("n").await.unwrap();
         assert_eq!(cluster.owner("lock:n").keys().len(), 1);
-        assert!(internal::traffic(&client).dials <= 3);
+        // The replicas do not exist, so six witnesses are asked.
+        assert!(internal::traffic(&client).dials <= 3 + 6);
     });
 }
 

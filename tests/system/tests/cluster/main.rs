@@ -4,6 +4,7 @@
 //! A link in a comment leads to a fault that users of another client have reported, and that the
 //! test would find.
 
+mod absent_replicas;
 mod credentials;
 mod failures;
 mod migrations;

@@ -186,88 +186,28 @@ fn coordinated_failover_to_a_lagging_replica_loses_nothing() {
     assert_eq!(losses, Losses::default());
 }
 
-/// Follows the numbered steps of the manual for a plain `SENTINEL FAILOVER`, with another length of
-/// the pause if one is given. Returns the new primary.
-fn fail_over_as_advised(all: &Sentinels, pause: Option<Duration>) -> usize {
-    let page = include_str!("../../../../docs/replicas.md");
-    let steps = page.split("\n\n").find(|it| it.contains("`CLIENT PAUSE"));
-    let spans = steps.unwrap().split('`').skip(1).step_by(2);
-    let mut commands = spans.filter(|span| span.starts_with(char::is_uppercase));
-
-    let old = &all.servers()[0];
-    let first = commands.next().unwrap();
-    let mut words = Vec::from_iter(first.split(' ').map(String::from));
-    if let Some(pause) = pause {
-        words[2] = pause.as_millis().to_string();
-    }
-    send(old, &words.join(" "));
-    let new = all.fail_over().unwrap();
-    let address = format!("127.0.0.1 {}", all.port(new));
-    commands.for_each(|command| send(old, &command.replace("NEW_HOST NEW_PORT", &address)));
-    new
-}
-
-fn plain_sentinel_failover(
-    kind: ServerVersion,
-    parameters: &str,
-    switch: fn(&Sentinels),
-) -> Losses {
+fn plain_sentinel_failover(kind: ServerVersion, parameters: &str) -> Losses {
     let all = start_sentinels(kind);
-    Load::start(&(all.url() + parameters)).losses_in(&all.servers()[0], || switch(&all))
-}
-
-fn without_a_pause(all: &Sentinels) {
-    all.fail_over().unwrap();
+    Load::start(&(all.url() + parameters))
+        .losses_in(&all.servers()[0], || _ = all.fail_over().unwrap())
 }
 
 #[test]
 #[ignore = "a planned switch"]
-fn sentinel_failover_loses_nothing_after_a_pause_or_if_all_replicas_confirm() {
-    let as_advised: fn(&Sentinels) = |all| _ = fail_over_as_advised(all, None);
+fn sentinel_failover_loses_nothing() {
     for kind in KINDS {
-        for (parameters, switch) in [
-            ("", as_advised),
-            ("?replicas=1", as_advised),
-            ("?replicas=2", without_a_pause),
-        ] {
-            let losses = plain_sentinel_failover(kind, parameters, switch);
+        for parameters in ["", "?replicas=1"] {
+            let losses = plain_sentinel_failover(kind, parameters);
             assert_eq!(losses, Losses::default(), "{parameters}");
         }
     }
 }
 
-/// Like most clients, the application asks the sentinels again only after an error.
-#[test]
-fn advised_sentinel_failover_loses_no_write_of_another_application() {
-    for kind in KINDS {
-        // The steps must end within the pause, and within `down_after`, on a slow machine too.
-        let all = Sentinels::setup(kind)
-            .down_after(5 * MINUTE)
-            .start()
-            .unwrap();
-        let mut application = all.servers()[0].client().unwrap();
-        application.set("before", "", None).unwrap();
-        for server in all.servers() {
-            wait_until("no replica lags", || server.client()?.exists("before"));
-        }
-
-        let new = &all.servers()[fail_over_as_advised(&all, Some(5 * MINUTE))];
-        send(&all.servers()[0], "CLIENT UNPAUSE");
-        if application.set("after", "", None).is_err() {
-            new.client().unwrap().set("after", "", None).unwrap();
-        }
-
-        for key in ["before", "after"] {
-            assert!(new.client().unwrap().exists(key).unwrap(), "{kind}: {key}");
-        }
-    }
-}
-
-/// The control for the pause.
+/// The control for the default rule.
 #[test]
 #[ignore = "a planned switch"]
-fn sentinel_failover_loses_records_that_only_one_of_two_replicas_must_confirm() {
-    let losses = plain_sentinel_failover(KINDS[0], "?replicas=1", without_a_pause);
+fn sentinel_failover_loses_records_of_a_client_that_trusts_the_primary() {
+    let losses = plain_sentinel_failover(KINDS[0], "?replicas=0");
     assert_in_time!(
         losses.records > 0,
         "nothing was written right after the promotion"

@@ -31,9 +31,9 @@ pub(super) struct Traffic {
     randoms: BTreeMap<Vec<u8>, u64>,
     /// The writes that clients have sent, by request ID.
     pub(super) writes: BTreeMap<u64, Vec<Write>>,
-    /// The request ID and stamp of the last write on each connection, if it succeeded. The next
-    /// `WAIT` refers to this write.
-    last_write: BTreeMap<usize, (u64, u64)>,
+    /// For each connection, the request ID and stamp of the writes that have succeeded, and whose
+    /// replicas no `WAIT` has counted yet.
+    unconfirmed: BTreeMap<usize, Vec<(u64, u64)>>,
     /// How many writes the required replicas have confirmed, and how many they have not.
     pub(super) confirmed_and_unconfirmed: (u64, u64),
 }
@@ -152,39 +152,44 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
             .push(format!("{at:?} {violation}: {command}"));
     }
 
-    // If a write is executed twice, the second result does not undo the first.
-    let last_write = &mut ledger.traffic.last_write;
-    if last_write.get(&command.connection) != Some(&(ms, command.stamp)) {
-        last_write.remove(&command.connection);
-    }
+    let request = ledger.requests.get(&ms);
+    let wants_replicas = request.is_some_and(|it| it.spec.replicas.is_some());
+    let unconfirmed = ledger
+        .traffic
+        .unconfirmed
+        .entry(command.connection)
+        .or_default();
     let mut writes = ledger.traffic.writes.get_mut(&ms).into_iter().flatten();
     if let Some(write) = writes.rfind(|write| write.stamp == command.stamp) {
         write.lacked_memory = matches!(reply, ServerReply::Error(text) if text.starts_with("OOM"));
         if parsed.wrote(reply) {
             write.succeeded = true;
-            last_write.insert(command.connection, (ms, command.stamp));
+            unconfirmed.extend(wants_replicas.then_some((ms, command.stamp)));
         }
     }
 }
 
-/// S16: only the `WAIT` that follows a write on the same connection can confirm this write.
+/// S16: only a later `WAIT` on the same connection can confirm a write.
 fn handle_wait(ledger: &mut Ledger, command: &SentCommand, reply: &ServerReply, count: u64) {
     let traffic = &mut ledger.traffic;
-    let Some((ms, stamp)) = traffic.last_write.remove(&command.connection) else {
-        return;
-    };
-    let wanted = ledger.requests[&ms].spec.replicas;
-    let enough = wanted.is_some_and(|(n, _)| count == u64::from(n))
-        && matches!(reply, ServerReply::Int(n) if n.unsigned_abs() >= count);
-    if enough {
-        traffic.confirmed_and_unconfirmed.0 += 1;
-    } else {
-        traffic.confirmed_and_unconfirmed.1 += 1;
-    }
-    let writes = traffic.writes.get_mut(&ms).into_iter().flatten();
-    for write in writes.filter(|write| write.stamp == stamp) {
-        write.confirmed |= enough;
-    }
+    let enough = matches!(reply, ServerReply::Int(n) if n.unsigned_abs() >= count);
+    let unconfirmed = traffic.unconfirmed.entry(command.connection).or_default();
+    unconfirmed.retain(|(ms, stamp)| {
+        let wanted = ledger.requests[ms].spec.replicas;
+        if wanted.is_none_or(|(n, _)| count != u64::from(n)) {
+            return true;
+        }
+        if enough {
+            traffic.confirmed_and_unconfirmed.0 += 1;
+        } else {
+            traffic.confirmed_and_unconfirmed.1 += 1;
+        }
+        let writes = traffic.writes.get_mut(ms).into_iter().flatten();
+        for write in writes.filter(|write| write.stamp == *stamp) {
+            write.confirmed |= enough;
+        }
+        !enough
+    });
 }
 
 /// Returns whether the client has to send the same attempt again with another command. This happens

@@ -27,6 +27,9 @@ impl Server {
         if let [value, ms] = value {
             let set = [result, value, &b"PX".to_vec(), ms].map(Vec::clone);
             self.keys.set(self.server_model, &set, now_ms);
+        } else if let [value, _, _without_ttl] = value {
+            self.keys
+                .set(self.server_model, &[result, value].map(Vec::clone), now_ms);
         } else {
             self.keys.remove(result);
         }

@@ -1,0 +1,87 @@
+//! A waiter honours the lease that it saw before the server restarted.
+
+use super::*;
+
+const LEASE: Duration = secs(30);
+
+/// Runs a test with a holder whose connection stays silent, and a waiter, on each kind of URL.
+fn with_silent_holder<F: Future<Output = ()> + Send + 'static>(
+    kind: Kind,
+    test: impl Fn(World, ServerHandle, Lock, Locks, Waiter) -> F + Copy + Send + 'static,
+) {
+    let run = move |world: World, server: ServerHandle, url| async move {
+        let (holder, locks) = connect(&world, url).await;
+        let lock = kind(locks.lock("n")).acquire().await.unwrap();
+        let (_, locks) = connect(&world, url).await;
+        let waiter = Waiter::start(&world, kind(locks.lock("n")));
+        world.sleep(secs(11)).await;
+        holder.pause();
+        test(world, server, lock, locks, waiter).await;
+    };
+    simulate(|world| {
+        run(
+            world.clone(),
+            world.server("db", ServerModel::Redis8),
+            "redis://db",
+        )
+    });
+    on_cluster(|world, cluster| run(world, cluster.owner("lock:n"), CLUSTER));
+    behind_sentinels(|it| run(it.world, it.old, SENTINELS));
+}
+
+#[test]
+fn rule_s24_waiter_makes_no_attempt_until_the_forgotten_lease_has_ended() {
+    for (_, kind) in KINDS {
+        with_silent_holder(kind, |world, server, lock, locks, waiter| async move {
+            server.stop();
+            world.sleep(secs(2)).await;
+            server.start(false);
+            world.sleep(secs(2)).await;
+            assert!(pair(&world, &locks, "other").await < AT_ONCE);
+            while lock.is_held() {
+                assert!(waiter.take().is_none());
+                world.sleep(ms(100)).await;
+            }
+            world.sleep(LEASE / 3 + secs(1)).await;
+            let _lock = waiter.take().unwrap().unwrap();
+        });
+    }
+}
+
+#[test]
+fn waiter_is_not_delayed_if_the_server_has_kept_the_key() {
+    with_silent_holder(
+        KINDS[0].1,
+        |world, server, _lock, locks, waiter| async move {
+            server.stop();
+            world.sleep(secs(2)).await;
+            server.start(true);
+            world.sleep(secs(3)).await;
+            assert!(waiter.take().is_none());
+            locks.force_release("n").await.unwrap();
+            world.sleep(AT_ONCE).await;
+            let _lock = waiter.take().unwrap().unwrap();
+        },
+    );
+}
+
+#[test]
+fn reconnect_without_a_restart_delays_no_waiter_even_on_a_young_server() {
+    simulate(|world| async move {
+        world.sleep(LEASE).await;
+        let server = world.server("db", ServerModel::Redis8);
+        server.stop();
+        server.start(false);
+        let (_, holder) = connect(&world, "redis://db").await;
+        let lock = holder.acquire("n").await.unwrap();
+        let (client, locks) = connect(&world, "redis://db").await;
+        let waiter = Waiter::start(&world, locks.lock("n"));
+        world.sleep(ms(100)).await;
+        client.pause();
+        client.cut(&server);
+        lock.release().await.unwrap();
+        client.resume();
+        world.sleep(ms(100)).await;
+        let _lock = waiter.take().unwrap().unwrap();
+    });
+}

@@ -1,0 +1,303 @@
+//! One replica, or else the witnesses: what the default rule prevents, and what it must not cost.
+
+use tenure_client::once::Origin;
+use tenure_support::Attempted;
+
+use super::*;
+
+const LEASE: Duration = secs(30);
+
+fn count_of(server: &ServerHandle, name: &[u8]) -> usize {
+    let commands = server.executed().into_iter();
+    commands.filter(|it| it.command[0] == name).count()
+}
+
+/// A primary with one replica, and a client with its URL.
+struct Site {
+    world: World,
+    primary: ServerHandle,
+    witnesses: Vec<ServerHandle>,
+    url: &'static str,
+    names: Vec<String>,
+    /// Promotes the replica, and tells the witnesses but not the primary.
+    promote: Box<dyn Fn() + Send + Sync>,
+}
+
+/// Runs a test behind sentinels and in a cluster.
+fn on_both<F: Future<Output = ()> + Send + 'static>(lag: Duration, test: impl Fn(Site) -> F) {
+    behind_sentinels(|it| {
+        it.old.add_replica(lag);
+        it.sentinels.iter().for_each(|it| it.report_replicas(1));
+        test(Site {
+            world: it.world.clone(),
+            primary: it.old.clone(),
+            witnesses: it.sentinels[1..]
+                .iter()
+                .map(|it| it.server().clone())
+                .collect(),
+            url: SENTINELS,
+            names: (0..100).map(|number| format!("n{number}")).collect(),
+            promote: Box::new(move || {
+                it.new.fail_over(it.old.take_replica(0), 0);
+                it.sentinels[1..]
+                    .iter()
+                    .for_each(|sentinel| sentinel.announce(1, &it.new));
+            }),
+        })
+    });
+    on_cluster(|world, cluster| test(Site::in_cluster(world, cluster, lag)));
+}
+
+impl Site {
+    fn in_cluster(world: World, cluster: Cluster, lag: Duration) -> Site {
+        let mut witnesses = cluster.nodes();
+        let primary = witnesses.pop().unwrap();
+        primary.add_replica(lag);
+        Site {
+            world,
+            primary: primary.clone(),
+            witnesses,
+            url: CLUSTER,
+            names: names_on(&cluster, &primary).take(100).collect(),
+            promote: Box::new(move || drop(cluster.promote(&primary, primary.take_replica(0)))),
+        }
+    }
+
+    async fn connect(&self, parameters: &str) -> (Client, Locks) {
+        connect(&self.world, &format!("{}{parameters}", self.url)).await
+    }
+
+    fn cut_off(&self, client: &Client) {
+        for witness in &self.witnesses {
+            client.link(witness, |link| link.silent = true);
+        }
+        self.primary.freeze_replica(0);
+    }
+}
+
+#[test]
+fn rule_s23_partition_gives_two_holders_only_without_the_rule() {
+    for parameters in ["", "?replicas=0"] {
+        for cut_after in [ms(0), secs(1), secs(9)] {
+            on_both(ms(1), |it| async move {
+                let (client, locks) = it.connect(parameters).await;
+                let before = locks.acquire(&it.names[0]).await.unwrap();
+                it.world.sleep(ms(10) + cut_after).await;
+                it.cut_off(&client);
+                let after = Waiter::start(&it.world, locks.lock(&it.names[1]));
+                it.world.sleep(secs(5)).await;
+
+                (it.promote)();
+                let (_, others) = it.connect("").await;
+                let _new = others.acquire(&it.names[1]).await.unwrap();
+                let is_unsafe = !parameters.is_empty();
+                assert_eq!(after.take().is_some_and(|it| it.is_ok()), is_unsafe);
+                let _new = others.acquire(&it.names[0]).await.unwrap();
+                assert_eq!(before.is_held(), is_unsafe);
+            });
+        }
+    }
+}
+
+#[test]
+fn rule_s23_hiccup_of_the_replica_just_before_a_cut_gives_no_grant_after_it() {
+    on_both(ms(1), |it| async move {
+        let (client, locks) = it.connect("").await;
+        for (is_frozen, time) in [(true, ms(150)), (false, ms(200))] {
+            match is_frozen {
+                true => it.primary.freeze_replica(0),
+                false => it.primary.thaw_replica(0),
+            }
+            let until = it.world.now() + time;
+            while it.world.now() < until {
+                pair(&it.world, &locks, &it.names[0]).await;
+            }
+        }
+        it.cut_off(&client);
+        assert!(locks.try_acquire(&it.names[1]).await.is_err());
+    });
+}
+
+#[test]
+fn rule_s23_record_and_minimum_hold_that_count_survive_the_promotion() {
+    on_both(ms(10), |it| async move {
+        let (_, locks) = it.connect("").await;
+        let lock = locks.lock(&it.names[0]).min_hold(secs(600)).acquire().await;
+        lock.unwrap().release().await.unwrap();
+        (it.promote)();
+        it.world.sleep(2 * LEASE).await;
+        let (_, others) = it.connect("").await;
+        assert!(others.inspect(&it.names[0]).await.unwrap().is_some());
+    });
+    on_both(ms(10), |it| async move {
+        let (_, locks) = it.connect("").await;
+        let work = async |_| Ok::<_, Error>(1u32);
+        locks.once(&it.names[0], secs(600), work).await.unwrap();
+        (it.promote)();
+        let (_, others) = it.connect("").await;
+        let again = others.once(&it.names[0], secs(600), work).await;
+        assert_eq!(again.unwrap().origin, Origin::Stored);
+    });
+}
+
+#[test]
+fn rule_s23_sentinels_that_miss_the_primary_do_not_vouch_for_it() {
+    behind_sentinels(|it| async move {
+        it.old.add_replica(ms(1));
+        let (_, locks) = connect(&it.world, SENTINELS).await;
+        it.old.freeze_replica(0);
+        it.sentinels[0].miss_primary();
+        pair(&it.world, &locks, "n").await;
+        it.world.sleep(secs(1)).await;
+        it.sentinels[1].miss_primary();
+        assert!(locks.try_acquire("n").await.is_err());
+    });
+}
+
+#[test]
+fn rule_s23_only_renewals_are_sent_during_a_promotion() {
+    for is_new_client in [false, true] {
+        behind_sentinels(|it| async move {
+            // The second replica goes on confirming.
+            let _ = [(); 2].map(|()| it.old.add_replica(ms(1)));
+            let (_, mut locks) = connect(&it.world, SENTINELS).await;
+            let held = locks.lock("held").lease(ms(1_500)).acquire().await.unwrap();
+            it.sentinels[0].begin_promotion("another");
+            it.world.sleep(ms(10)).await;
+            assert!(pair(&it.world, &locks, "n").await < AT_ONCE);
+
+            it.sentinels[0].begin_promotion("main");
+            it.world.sleep(ms(1_500)).await;
+            assert!(held.is_held());
+            it.new.fail_over(it.old.take_replica(0), 0);
+            let _old_client = locks.clone();
+            if is_new_client {
+                (_, locks) = connect(&it.world, SENTINELS).await;
+            }
+            let waiter = Waiter::start(&it.world, locks.lock("n"));
+            it.world.sleep(secs(1)).await;
+
+            it.sentinels[0].learn(1, &it.new);
+            it.world.sleep(ms(300)).await;
+            let _lock = waiter.take().unwrap().unwrap();
+            let (_, others) = connect(&it.world, SENTINELS).await;
+            assert!(others.inspect("n").await.unwrap().is_some());
+        });
+    }
+}
+
+#[test]
+fn promotion_that_hangs_pauses_requests_for_three_seconds() {
+    behind_sentinels(|it| async move {
+        let (_, locks) = connect(&it.world, SENTINELS).await;
+        it.sentinels[0].begin_promotion("main");
+        it.world.sleep(ms(10)).await;
+        assert!((ms(2_900)..ms(3_100)).contains(&pair(&it.world, &locks, "n").await));
+        it.world.sleep(secs(5)).await;
+        assert!(pair(&it.world, &locks, "n").await < AT_ONCE);
+    });
+}
+
+#[test]
+fn replica_that_is_frozen_or_distant_fails_no_short_wait_and_delays_few() {
+    for lag in [ms(60), ms(300), Duration::from_secs(1_000)] {
+        on_both(lag, |it| async move {
+            let (_, locks) = it.connect("").await;
+            let held = locks.lock(&it.names[0]).lease(secs(1)).acquire().await;
+            for _ in 0..600 {
+                let lock = locks.lock(&it.names[1]).wait(ms(50)).acquire().await;
+                lock.unwrap().release().await.unwrap();
+                it.world.sleep(ms(100)).await;
+            }
+            assert!(held.unwrap().is_held());
+            assert!((1..40).contains(&count_of(&it.primary, b"WAIT")));
+        });
+    }
+}
+
+#[test]
+fn one_wait_serves_a_whole_batch() {
+    for parameters in ["", "?replicas=1"] {
+        on_both(ms(2), |it| async move {
+            let (_, locks) = it.connect(parameters).await;
+            let start = |name| Waiter::start(&it.world, locks.lock(name));
+            let waiters = Vec::from_iter(it.names.iter().map(start));
+            it.world.sleep(AT_ONCE).await;
+            assert!((1..=3).contains(&count_of(&it.primary, b"WAIT")));
+            assert!(waiters.iter().all(|it| it.take().unwrap().is_ok()));
+        });
+    }
+}
+
+#[test]
+fn questions_to_the_witnesses_do_not_grow_with_the_cluster() {
+    for (size, most_asked) in [(1, 0), (2, 0), (3, 2), (7, 6), (200, 6)] {
+        simulate(|world| async move {
+            let cluster = world.cluster("c", ServerModel::Redis8, size);
+            let it = Site::in_cluster(world, cluster, ms(1));
+            it.primary.freeze_replica(0);
+            let (_, locks) = it.connect("").await;
+            for _ in 0..20 {
+                drop(locks.try_acquire(&it.names[0]).await.acquired().unwrap());
+                it.world.sleep(secs(4)).await;
+            }
+            let asked = it.witnesses.iter().filter(|it| count_of(it, b"PTTL") > 0);
+            assert_eq!(asked.count(), most_asked, "{size}");
+        });
+    }
+}
+
+#[test]
+fn server_without_replicas_gets_no_wait_and_few_questions() {
+    behind_sentinels(|it| async move {
+        let (_, locks) = connect(&it.world, SENTINELS).await;
+        it.world.sleep(secs(1)).await;
+        let before = count_of(&it.old, b"INFO");
+        for _ in 0..100 {
+            pair(&it.world, &locks, "n").await;
+            it.world.sleep(ms(250)).await;
+        }
+        assert_eq!(count_of(&it.old, b"WAIT"), 0);
+        assert_eq!(count_of(&it.old, b"INFO") - before, 3);
+    });
+}
+
+#[test]
+fn with_a_plain_url_only_records_and_minimum_holds_wait() {
+    simulate(|world| async move {
+        let server = world.server("db", ServerModel::Redis8);
+        server.add_replica(ms(5));
+        let (_, locks) = connect(&world, "redis://db").await;
+        pair(&world, &locks, "n").await;
+        assert_eq!(count_of(&server, b"WAIT"), 0);
+
+        let lock = locks.lock("n").min_hold(secs(600)).acquire().await;
+        lock.unwrap().release().await.unwrap();
+        assert_eq!(count_of(&server, b"WAIT"), 1);
+
+        // Nobody can be asked, so the record counts after the wait.
+        server.freeze_replica(0);
+        let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
+        assert_eq!(once.await.unwrap().origin, Origin::Ran);
+        assert_eq!(count_of(&server, b"WAIT"), 2);
+    });
+}
+
+#[test]
+fn rule_s23_record_on_a_server_that_is_demoted_before_its_wait_does_not_count() {
+    simulate(|world| async move {
+        let server = world.server("db", ServerModel::Redis8);
+        server.add_replica(ms(5));
+        let (_, locks) = connect(&world, "redis://db").await;
+        let (watched, clock) = (server.clone(), world.clone());
+        world.spawn(async move {
+            while count_of(&watched, b"EVAL") == 0 {
+                clock.sleep(Duration::from_micros(20)).await;
+            }
+            watched.server_mode(ServerMode::ReadOnly);
+        });
+        let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
+        assert_eq!(once.await.unwrap().origin, Origin::RanNotStored);
+        assert_eq!(count_of(&server, b"WAIT"), 1);
+    });
+}
