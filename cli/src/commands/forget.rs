@@ -38,7 +38,11 @@ pub(crate) struct ForgetArgs {
 pub(crate) fn forget(args: &ForgetArgs) -> Result<u8, ExitError> {
     let store = SelectedStore::find_without_creating(&args.store)?;
     let name = args.name.as_bytes();
-    let run = forget_run(&store.connect()?, name)?;
+    let run = forget_run(
+        &store.connect()?,
+        name,
+        store.config().store_kind() == "redis",
+    )?;
     if args.json {
         let forgotten = run.as_ref().map(last_run::json);
         print_json(&json!({"name": String::from_utf8_lossy(name), "forgotten": forgotten}))?;
@@ -56,7 +60,11 @@ pub(crate) fn forget(args: &ForgetArgs) -> Result<u8, ExitError> {
 }
 
 /// Returns the run that was forgotten.
-fn forget_run(locks: &BlockingLocks, name: &[u8]) -> Result<Option<LastRun>, ExitError> {
+fn forget_run(
+    locks: &BlockingLocks,
+    name: &[u8],
+    may_hide_records: bool,
+) -> Result<Option<LastRun>, ExitError> {
     let refused = |why: &str| {
         let text = format!("`{}` was not forgotten: {why}", escape_unprintable(name));
         ExitError::new(exit::REFUSED, "refused", text)
@@ -67,9 +75,12 @@ fn forget_run(locks: &BlockingLocks, name: &[u8]) -> Result<Option<LastRun>, Exi
     if locks.inspect(name)?.is_some() {
         return Err(held());
     }
-    let Some(run) = run else { return Ok(None) };
-    if can_ask() {
-        print_to_stderr(&last_run::details(&run));
+    // On a cache, a record can still be there after its time, although it is not shown.
+    if run.is_none() && !may_hide_records {
+        return Ok(None);
+    }
+    if let Some(run) = run.as_ref().filter(|_| can_ask()) {
+        print_to_stderr(&last_run::details(run));
         if !confirm("\nThe job can then run again. Type `yes` to forget this run: ") {
             return Err(refused("the answer was not `yes`"));
         }
@@ -80,8 +91,11 @@ fn forget_run(locks: &BlockingLocks, name: &[u8]) -> Result<Option<LastRun>, Exi
         Err(Error::Taken { .. }) => return Err(held()),
         lock => lock?,
     };
-    if locks.last_run(name)?.is_some_and(|latest| latest != run) {
+    if locks
+        .last_run(name)?
+        .is_some_and(|latest| Some(latest) != run)
+    {
         return Err(refused("the job has run again meanwhile"));
     }
-    Ok(locks.forget(name)?.then_some(run))
+    Ok(locks.forget(name)?.then_some(run).flatten())
 }

@@ -34,7 +34,7 @@ fn record_of_a_periodic_job_outlasts_a_volatile_policy() {
     turn_over(&mut client);
     assert_eq!(jobs.map(|job| run(&store, job)), [(0, false); 2]);
     assert_eq!(run(&store, "c --once-per 12mo --at-most-once"), (0, true));
-    assert_eq!(client.pttl(&record_key("c")).unwrap(), None);
+    assert_eq!(client.pttl(&record_key("c")).unwrap(), Some(Duration::MAX));
 }
 
 #[test]
@@ -45,7 +45,8 @@ fn other_records_keep_their_ttl() {
     ] {
         let (store, mut client) = start_cache(policy);
         assert_eq!(run(&store, job), (0, true));
-        assert!(client.pttl(&record_key("a")).unwrap().is_some(), "{job}");
+        let ttl = client.pttl(&record_key("a")).unwrap();
+        assert!(ttl.is_some_and(|it| it < Duration::MAX), "{job}");
     }
 }
 
@@ -55,6 +56,10 @@ fn record_without_a_ttl_counts_only_until_its_time_is_over() {
     let record = "tr1:d:86401000:259200000:86400000:old\n";
     client.set(&record_key("a"), record, None).unwrap();
     assert_eq!(run(&store, "a --once 1h"), (0, true));
+
+    client.set(&record_key("retired"), record, None).unwrap();
+    assert_eq!(tenure(&store, "forget retired", None).code(), Some(0));
+    assert!(!client.exists(&record_key("retired")).unwrap());
 }
 
 #[test]
@@ -72,7 +77,7 @@ fn at_most_once_starts_no_work_whose_record_may_have_been_evicted() {
         turn_over(&mut client);
         client.ok(&["FLUSHALL"]).unwrap();
         let (status, out, err) = pay("a");
-        assert_eq!((status, &*out), (78, ""), "{err}");
+        assert_eq!((status, &*out), (69, ""), "{err}");
         assert!(err.contains("may have forgotten an earlier run"), "{err}");
 
         // Plain `once` is not refused, and a record that exists still counts.

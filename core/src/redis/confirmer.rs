@@ -25,7 +25,7 @@ use crate::leases::{LeaseTable, Op};
 use crate::queries::QueryId;
 use crate::replicas::{LATENESS_MS, Replicas};
 use crate::resp::{Arg, Value, encode_to};
-use crate::time::Tick;
+use crate::time::{Tick, micros};
 use hooks::{ConfirmerHooks, HOOKS};
 use parked::{Parked, Verdict, Write};
 
@@ -87,8 +87,8 @@ pub(super) struct Confirmer {
     pub(super) unanswered_count: usize,
     /// For how long the unanswered round can block the connection.
     pub(super) block_us: u64,
-    /// The timeout of the default `WAIT` in milliseconds, and when to work it out again.
-    patience: Option<(u32, Tick)>,
+    /// For how many milliseconds the leases tolerate a block, and when to work that out again.
+    tolerance: Option<(u64, Tick)>,
     /// When to wake the server, or when the pause ends.
     pub(super) timer: Option<Tick>,
     /// Whether the default `WAIT` pauses, which leaves the connection free for a moment.
@@ -117,7 +117,7 @@ impl Confirmer {
             due_timeout: None,
             unanswered_count: 0,
             block_us: 0,
-            patience: None,
+            tolerance: None,
             timer: None,
             is_pausing: false,
             failing_since: None,
@@ -172,8 +172,8 @@ impl Confirmer {
         leases: &LeaseTable,
         op: &Op,
     ) {
-        if let Some((ms, _)) = &mut self.patience {
-            *ms = shortened(*ms, leases.tolerated_block_ms_of(op.id));
+        if let Some((ms, _)) = &mut self.tolerance {
+            *ms = leases.tolerated_block_ms_of(op.id).min(*ms);
         }
         self.prepare(leases.now(), out, op.replicas, leases.reply_timeout(op));
     }
@@ -254,7 +254,7 @@ impl Confirmer {
                 return true;
             }
             let replicas = demand.unwrap_or_else(|| {
-                let replicas = one_replica(self.patience_ms(now, &tables.leases));
+                let replicas = one_replica(self.patience_ms(now, tables));
                 self.timer = Some(now + replicas.within() + WAKE_DELAY);
                 replicas
             });
@@ -281,14 +281,26 @@ impl Confirmer {
         });
     }
 
-    /// `tolerated_block_ms` visits every lease, so it is not called for each round.
-    fn patience_ms(&mut self, now: Tick, leases: &LeaseTable) -> u32 {
-        self.patience.take_if(|(_, until)| now >= *until);
-        let (ms, _) = self.patience.get_or_insert_with(|| {
-            let ms = shortened(PATIENCE_MS, leases.tolerated_block_ms(true));
-            (ms, now + Duration::from_secs(1))
+    /// Returns the timeout of the next default `WAIT`.
+    fn patience_ms(&mut self, now: Tick, tables: &Tables) -> u32 {
+        // `tolerated_block_ms` visits every lease, so it is not called for each round.
+        self.tolerance.take_if(|(_, until)| now >= *until);
+        let (tolerated_ms, _) = *self.tolerance.get_or_insert_with(|| {
+            (
+                tables.leases.tolerated_block_ms(true),
+                now + Duration::from_secs(1),
+            )
         });
-        *ms
+
+        // `WAIT` is for the newest write, which a distant replica never has within a short wait. So
+        // while the witnesses are silent, the waits grow, but end before a write has to fail.
+        let doubted_for = self.doubt.as_ref().map(|it| now.saturating_since(it.since));
+        let first = self.parked.iter().find(|it| it.demand.is_none());
+        let time_left = first.map(|it| it.fails_at.saturating_since(now));
+        let longest = doubted_for.min(time_left).unwrap_or_default();
+        let longest_ms = micros(longest.min(tables.config.reply_timeout / 5)) / 1_000;
+        // `WAIT` takes a timeout of zero to mean forever.
+        longest_ms.max(PATIENCE_MS.into()).min(tolerated_ms).max(1) as u32
     }
 
     // ---- replies ----
@@ -392,7 +404,7 @@ impl Confirmer {
                 self.must_ask = true;
 
                 // If the witnesses are silent, a later `WAIT` can still confirm the writes.
-                let pause = self.patience_ms(now, &tables.leases);
+                let pause = self.patience_ms(now, tables).min(PATIENCE_MS);
                 self.timer = Some(now + Duration::from_millis(pause.into()));
                 self.is_pausing = true;
                 let verdict = Verdict::Fails(Failure::PrimaryMayBeCutOff, &[]);
@@ -485,9 +497,4 @@ fn one_replica(within_ms: u32) -> Replicas {
         within_ms,
         on_disk: false,
     }
-}
-
-/// `WAIT` takes a timeout of zero to mean forever.
-fn shortened(ms: u32, tolerated_ms: u64) -> u32 {
-    tolerated_ms.clamp(1, ms.into()) as u32
 }

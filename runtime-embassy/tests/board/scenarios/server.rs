@@ -44,6 +44,8 @@ fn lock_is_reported_lost_after_a_server_restart_without_data() -> Outcome {
             assert_eq!(lock.lost().await, Cause::Gone);
         }
         assert!(hold_each(locks, HOUR).await?[1].fence() > held[1].fence());
+        // The waiter honours the lease that it saw, until it sees another.
+        rig.redis().set("lock:a", "other", Some(HOUR / 720))?;
         release([next.await?]).await?;
         Ok(())
     })

@@ -10,7 +10,7 @@ use super::{scenarios, wait_briefly};
 use crate::backend::ServerEvent;
 use crate::order::{Order, wait_for_queue};
 use crate::test_client::TestAttempt;
-use crate::test_context::{LONG, SOON};
+use crate::test_context::{LEASE, LONG, SOON};
 use crate::{Outcome, TestContext};
 
 scenarios! {
@@ -222,7 +222,8 @@ async fn rule_s19_fair_waiter_gets_the_lock_after_the_server_loses_its_data(
 ) -> Outcome {
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
-    let guard = a.acquire_free(&name, fair(&test)).await?;
+    // On Redis, the waiter honours this lease.
+    let guard = a.acquire_free(&name, fair(&test).lease(LEASE * 3)).await?;
     let restarting = async {
         wait_for_queue(&test, &a.locks(), &name).await;
         test.server(ServerEvent::Restart { with_data: false }).await

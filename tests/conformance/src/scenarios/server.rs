@@ -5,7 +5,7 @@ use tenure_support::assert_in_time;
 
 use super::scenarios;
 use crate::backend::ServerEvent;
-use crate::test_context::{LEASE, LONG_LEASE, SOON};
+use crate::test_context::{LEASE, LONG, LONG_LEASE, SOON};
 use crate::{Outcome, TestContext};
 
 scenarios! {
@@ -70,8 +70,11 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     for with_data in [true, false] {
-        let guard = a.acquire_free(&name, test.restart_lease()).await?;
-        let waiting = b.acquire(&name, test.options());
+        // On Redis, the waiter honours this lease if it finds the key missing.
+        let guard = a
+            .acquire_free(&name, test.options().lease(LEASE * 3))
+            .await?;
+        let waiting = b.acquire(&name, test.options().wait(LONG * 2));
         let restarting = async {
             test.sleep(SOON).await;
             test.server(ServerEvent::Restart { with_data }).await?;

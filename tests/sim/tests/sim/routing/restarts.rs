@@ -49,6 +49,29 @@ fn rule_s24_waiter_makes_no_attempt_until_the_forgotten_lease_has_ended() {
 }
 
 #[test]
+fn rule_s24_waiter_for_a_semaphore_honours_its_holders_too() {
+    let permit: Kind = |request| request.limit(2);
+    simulate(|world| async move {
+        let server = world.server("db", ServerModel::Redis8);
+        let (holder, locks) = connect(&world, "redis://db").await;
+        let first = permit(locks.lock("n")).acquire().await.unwrap();
+        let _second = permit(locks.lock("n")).acquire().await.unwrap();
+        let (_, locks) = connect(&world, "redis://db").await;
+        let waiter = Waiter::start(&world, permit(locks.lock("n")));
+        world.sleep(secs(5)).await;
+        holder.pause();
+        server.stop();
+        server.start(false);
+        while first.is_held() {
+            assert!(waiter.take().is_none());
+            world.sleep(ms(100)).await;
+        }
+        world.sleep(LEASE).await;
+        let _lock = waiter.take().unwrap().unwrap();
+    });
+}
+
+#[test]
 fn waiter_is_not_delayed_if_the_server_has_kept_the_key() {
     with_silent_holder(
         KINDS[0].1,

@@ -216,6 +216,41 @@ fn replica_that_is_frozen_or_distant_fails_no_short_wait_and_delays_few() {
 }
 
 #[test]
+fn distant_replica_keeps_the_locks_of_a_busy_client_while_the_witnesses_are_silent() {
+    on_both(ms(200), |it| async move {
+        let (client, locks) = it.connect("").await;
+        let held = locks.acquire(&it.names[0]).await.unwrap();
+        for witness in &it.witnesses {
+            client.link(witness, |link| link.silent = true);
+        }
+        for round in 0..4_000 {
+            Waiter::start(
+                &it.world,
+                locks.lock(&it.names[1 + round % 99]).wait(secs(1)),
+            );
+            it.world.sleep(ms(10)).await;
+        }
+        assert!(held.is_held());
+    });
+}
+
+#[test]
+fn frozen_replica_of_a_node_that_imports_a_slot_costs_no_lock() {
+    on_cluster(|world, cluster| async move {
+        let nodes = cluster.nodes();
+        let name = name_on(&cluster, &nodes[0]);
+        cluster.fragment(1);
+        let key = format!("lock:{name}");
+        let source = cluster.owner(&key).host();
+        let target = nodes.iter().find(|it| it.host() != source).unwrap();
+        cluster.open_slot(&key, target);
+        let (_, locks) = connect(&world, CLUSTER).await;
+        let _lock = locks.try_acquire(&name).await.unwrap();
+        assert!(count_of(target, b"WAIT") > 0);
+    });
+}
+
+#[test]
 fn one_wait_serves_a_whole_batch() {
     for parameters in ["", "?replicas=1"] {
         on_both(ms(2), |it| async move {
