@@ -10,6 +10,7 @@ mod file;
 mod hints;
 pub(crate) mod kinds;
 mod kubernetes;
+mod libpq;
 mod mysql;
 mod oracle;
 mod pairs;

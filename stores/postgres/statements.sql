@@ -93,12 +93,10 @@ encode(request.token, 'hex') as token, request.until_us, request.fence,
 encode(case when request.note_until_us > clock.now_us then request.note end, 'hex') as note, clock.now_us,
 matches and has_written as is_replaced,
 new_fence,
-case when matches and has_written then
-case
-when releases then pg_notify('tenure_released', encode(asked_key, 'hex'))::text
-else set_config('tenure.durable', 'on', true)
-end
-end
+case when matches and has_written and releases then
+pg_notify('tenure_released', encode(asked_key, 'hex'))::text
+end,
+case when matches and has_written and new_token is not null then set_config('tenure.durable', 'on', true) end
 from clock, (select count(*) > 0 as has_written from written) outcome, request
 order by ordinal;
 
@@ -151,10 +149,8 @@ where token = OLD and key = KEY
 returning encode(OLD, 'hex') as token, until_us, fence,
 encode(case when note_until_us > now_us then note end, 'hex') as note, now_us,
 true as is_replaced, null as new_fence,
-case
-when RELEASE = 1 then pg_notify('tenure_released', encode(key, 'hex'))::text
-else set_config('tenure.durable', 'on', true)
-end;
+case when RELEASE = 1 then pg_notify('tenure_released', encode(key, 'hex'))::text end,
+set_config('tenure.durable', 'on', true);
 
 -- Read a lock
 with clock as materialized (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us),
@@ -702,4 +698,5 @@ with holder as materialized (select from tenure_locks where key = KEY and token 
 delete from tenure_results where key = KEY and until_us > (extract(epoch from statement_timestamp()) * 1000000)::bigint returning 1;
 
 -- The end: skip the disk unless a lock was granted or renewed
-select set_config('synchronous_commit', 'off', true) where current_setting('tenure.durable', true) is distinct from 'on';
+select set_config('synchronous_commit', case when current_setting('tenure.durable', true) = 'on' then case current_setting('synchronous_standby_names') when 'walproposer' then 'on' else 'local' end else 'off' end, true)
+where current_setting('tenure.durable', true) is distinct from 'on' or current_setting('synchronous_commit') in ('off', 'local');

@@ -590,7 +590,7 @@ fn doctor_advises_the_primary_if_the_database_is_read_only() {
 
 #[test]
 #[ignore = "starts database servers: `cargo xtask verify stores`"]
-fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
+fn user_from_whom_row_level_security_hides_rows_is_refused() {
     const POLICY: &str = "create policy USER on TABLE to USER using (true)";
     const ENABLE: &str = "alter table TABLE enable row level security";
     assert!(include_str!("../../../docs/postgres.md").contains(POLICY));
@@ -611,7 +611,7 @@ fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
         let (status, text) = run_as("monitor", words);
         assert_eq!(status, expected_status, "{text}");
         assert!(!text.contains("grant "), "{text}");
-        assert!(text.contains("create a row-level security"), "{text}");
+        assert!(text.contains("a policy with `using (true)`"), "{text}");
         text
     };
     let assert_healthy = |user| {
@@ -629,15 +629,24 @@ fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
     administrator.run(&ENABLE.replace("TABLE", "tenure_results"));
     let text = assert_advises_policy("doctor", 0);
     assert!(text.contains("rows of tenure_results, so"), "{text}");
-    assert_advises_policy("run job --once-per 1h true", 0);
+    let text = assert_advises_policy("run job --once-per 1h echo started", 77);
+    assert!(!text.contains("started"), "{text}");
+    assert_eq!(run_as("monitor", "run job true").0, 0);
 
     // The policy of another user does not help.
     on_each_table(ENABLE);
     on_each_table(&POLICY.replace("USER", "colleague"));
-    let text = assert_advises_policy("doctor", 1);
+    let text = assert_advises_policy("doctor", 77);
     assert!(text.contains("tenure_locks, tenure_queue"), "{text}");
-    assert_advises_policy("run free true", 77);
-    assert_advises_policy("run held true", 77);
+    for words in [
+        "run free true",
+        "run held true",
+        "status held",
+        "list",
+        "wait held",
+    ] {
+        assert_advises_policy(words, 77);
+    }
     assert_healthy("maker");
 
     on_each_table(&POLICY.replace("USER", "monitor"));
@@ -648,6 +657,14 @@ fn user_without_a_row_level_security_policy_is_advised_to_create_one() {
     // A policy for all users also works.
     on_each_table("alter policy monitor on TABLE to public");
     assert_healthy("monitor");
+
+    // A policy that needs a web token hides rows, and so does one that restricts.
+    on_each_table("alter policy monitor on TABLE using (current_setting('jwt', true) = 'a')");
+    assert_advises_policy("status held", 77);
+    on_each_table("alter policy monitor on TABLE using (true)");
+    on_each_table("create policy none on TABLE as restrictive using (false)");
+    assert_advises_policy("status held", 77);
+    on_each_table("drop policy none on TABLE");
 
     administrator.run("revoke select on pg_policy from public");
     assert_healthy("monitor");

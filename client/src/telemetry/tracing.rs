@@ -138,12 +138,6 @@ impl Observer for Tracing {
             Event::Risk(risk @ crate::Risk::MissingStandby) => {
                 warn!(parent: None, %risk, "the database grants no locks")
             }
-            Event::Risk(risk @ crate::Risk::MountedFile) => {
-                warn!(parent: None, %risk, "locks are valid in one container only")
-            }
-            Event::Risk(risk @ crate::Risk::UnsupportedServer) => {
-                warn!(parent: None, %risk, "the lock server is not supported")
-            }
             Event::Risk(risk) => warn!(parent: None, %risk, "the lock server may forget locks"),
             Event::ClockStepped(step) => {
                 warn!(parent: None, ?step, "the clock of the store was set");

@@ -30,7 +30,20 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         ([_], None) => {}
         _ => return Err("only one host is allowed for MySQL and MariaDB; name the primary".into()),
     }
-    tls_mode::resolve(&mut settings, TlsMode::Prefer)?;
+    let mode = tls_mode::resolve(&mut settings, TlsMode::Prefer)?;
+    // Without TLS, the driver encrypts the password with any key that the server sends.
+    if settings.get("retrieves_key") == Some("false") && settings.get("socket").is_none() {
+        match mode {
+            TlsMode::Off => {
+                return Err(
+                    "allowPublicKeyRetrieval=false needs TLS, because the driver cannot \
+                    refuse the server's key; turn TLS on, or remove this parameter"
+                        .into(),
+                );
+            }
+            mode => settings.set("tls", mode.max(TlsMode::EncryptOnly).name()),
+        }
+    }
     let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
     parts.finish(kinds::MYSQL, parameters::MYSQL, settings, &place)
 }

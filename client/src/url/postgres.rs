@@ -5,7 +5,7 @@ use super::pairs::Pair;
 use super::settings::{Settings, choose, driver_timeout};
 use super::text::encode;
 use super::tls_mode::{self, TlsMode};
-use super::{Environment, Input, Url, kinds, parameters};
+use super::{Environment, Input, Url, kinds, libpq, parameters};
 
 const DEFAULT_PORT: u16 = 5432;
 
@@ -27,7 +27,10 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     database::fill_login_and_database(&mut settings, login, name)?;
     let variable = |name: &str| (input.environment)(name).filter(|value| !value.is_empty());
     let mut hosts = database::hosts(in_address, &settings)?;
-    if hosts.iter().all(|(name, _)| name.is_empty()) && settings.get("hostaddr").is_none() {
+    let names_host =
+        hosts.iter().any(|(name, _)| !name.is_empty()) || settings.get("hostaddr").is_some();
+    libpq::refuse_service(&settings, names_host, &variable)?;
+    if !names_host {
         settings.remove("host");
         let port = hosts[0].1.is_none().then_some(("PGPORT", "port"));
         fill(
@@ -52,7 +55,11 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
             .for_driver
             .insert_str(0, &format!("application_name={}&", encode(name.as_bytes())));
     }
+    let follows_libpq = settings.get("tls").is_none();
     resolve_tls(&mut settings, &variable)?;
+    if follows_libpq {
+        libpq::refuse_the_rest(&settings, &hosts, &variable)?;
+    }
     select_locks(&mut settings)?;
     let place = database::store_hosts(&mut settings, &hosts, DEFAULT_PORT);
     // With an `@` in the name of the database, what comes before it may be the end of a password.
@@ -115,6 +122,9 @@ fn resolve_tls(settings: &mut Settings, variable: Environment<'_>) -> Result<(),
     if !tls_mode::is_mentioned(settings) {
         take_mode_from_variable(settings, variable)?;
     }
+    if settings.get("tls").is_none() {
+        libpq::apply(settings, variable);
+    }
     let names_authority = settings.get("ca").is_some();
     let mode = tls_mode::resolve(settings, TlsMode::Prefer)?;
     // An authority in the environment changes whom the client trusts, but not what it checks.
@@ -152,7 +162,9 @@ fn take_mode_from_variable(
     // In libpq, the authorities of the system make this mode the default.
     let trusts_system = variable("PGSSLROOTCERT").is_some_and(|file| file == "system");
     let default = trusts_system.then(|| "verify-full".to_owned());
-    let Some(mode) = variable("PGSSLMODE").or(default) else {
+    let older = variable("PGREQUIRESSL").filter(|value| value.starts_with('1'));
+    let older = older.map(|_| "require".to_owned());
+    let Some(mode) = variable("PGSSLMODE").or(older).or(default) else {
         return Ok(());
     };
     settings.set(

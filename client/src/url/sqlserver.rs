@@ -101,10 +101,11 @@ const SQLSERVER_ONLY: Table = &[
         "network_library network net protocol",
         Allows("tcp dbmssocn"),
     ),
+    ("driver", Sets("driver")),
     // `schema` does not select application locks. Tenure stores no data, so it has no columns to
     // encrypt.
     (
-        "driver schema multiple_active_result_sets mars_connection connect_retry_count \
+        "schema multiple_active_result_sets mars_connection connect_retry_count \
          connect_retry_interval packet_size load_balance_timeout pool_blocking_period \
          current_language language replication transaction_binding type_system_version \
          asynchronous_processing column_encryption_setting ip_address_preference \
@@ -288,8 +289,16 @@ fn agree<T: PartialEq>(
     }
 }
 
-/// Without any setting, a list checks the certificate, as Microsoft's drivers do. A URL has the
-/// default of the other stores.
+/// Reads the number in `ODBC Driver 18 for SQL Server`, whatever stands for its spaces.
+fn odbc_version(settings: &Settings) -> Option<u8> {
+    let name = settings.get("driver")?.to_ascii_lowercase();
+    let mut words = name.split(|c: char| !c.is_ascii_alphanumeric());
+    words.find(|word| *word == "odbc")?;
+    words.nth(1)?.parse().ok()
+}
+
+/// Without any setting, a list checks the certificate, as Microsoft's drivers do. So does a URL that
+/// names such a driver. Any other has the default of the other stores.
 fn resolve_tls(settings: &mut Settings, form: Form) -> Result<(), String> {
     let is_strict = settings.get("encrypt") == Some("strict");
     let (request, ignores_trust) = match settings.get("encrypt") {
@@ -318,6 +327,7 @@ fn resolve_tls(settings: &mut Settings, form: Form) -> Result<(), String> {
     let is_host_checked = name.strip_prefix('*').is_some_and(covers_host);
     let default = match form {
         Form::List => TlsMode::VerifyFull,
+        Form::Url if odbc_version(settings) >= Some(18) => TlsMode::VerifyFull,
         Form::Url => TlsMode::Prefer,
     };
     let mode = tls_mode::resolve(settings, default)?;

@@ -12,7 +12,10 @@ use tenure_client::internal::{dial, explain_tls_error};
 /// Explains a reply that is an error.
 pub(crate) fn of_status(status: StatusCode, message: &str) -> StoreError {
     let (fault, advice) = match status.as_u16() {
-        401 => (StoreFault::Denied, "check the token or the certificate"),
+        401 => (
+            StoreFault::Denied,
+            "check the token or the certificate, which go only to https://",
+        ),
         403 if message.contains("exceeded quota") => {
             (StoreFault::Full, "raise the namespace's quota for leases")
         }

@@ -13,6 +13,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use jiff::Timestamp;
 use kube_client::client::ConfigExt;
 use kube_client::client::middleware::AuthLayer;
+use kube_client::config::AuthInfo;
 use kube_client::{Client, Config};
 use rustls::ClientConfig;
 use tenure_client::engine::StoreError;
@@ -41,6 +42,14 @@ impl Transport {
     pub(crate) async fn new(config: Config) -> Result<Transport, StoreError> {
         install_tls_provider();
         let mut settings = config.clone();
+        // Like kubectl, send no credentials in clear text.
+        if settings.cluster_url.scheme_str() != Some("https") {
+            settings.auth_info = AuthInfo {
+                impersonate: settings.auth_info.impersonate,
+                impersonate_groups: settings.auth_info.impersonate_groups,
+                ..AuthInfo::default()
+            };
+        }
         let expires_at = plugin::resolve(&mut settings.auth_info).await?;
         let new_client = blocking(&config, move || -> Result<Arc<NewClient>, BoxError> {
             if settings.proxy_url.is_some() {

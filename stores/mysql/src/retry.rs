@@ -14,7 +14,7 @@ use crate::budget::Budget;
 use crate::error::{self, MySqlError};
 use crate::link::{Link, Repeat};
 use crate::reply::Answer;
-use crate::table::MySqlTable;
+use crate::table::{Guard, MySqlTable};
 
 /// How often a command is repeated if another client changed the lock at the same time.
 pub(crate) const TRIES: usize = 20;
@@ -56,7 +56,10 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
             return;
         }
         let send = |table: &mut MySqlTable<'_>| {
-            table.has_deadline = commands.iter().any(|it| dial::must_not_arrive_late(it));
+            table.guard = commands
+                .iter()
+                .map(|it| guard_of(it))
+                .fold(Guard::None, Ord::max);
             message(table, &commands)
         };
         let error = match link.query(budget, repeat_for(&commands), send) {
@@ -100,6 +103,14 @@ pub(crate) fn execute(link: &mut Link, message: Message, mut pending: Pending<'_
             }
             return;
         }
+    }
+}
+
+fn guard_of(command: &Command<'_>) -> Guard {
+    match command.action {
+        Action::Read { .. } => Guard::None,
+        _ if dial::must_not_arrive_late(command) => Guard::TimelyWrite,
+        _ => Guard::Write,
     }
 }
 

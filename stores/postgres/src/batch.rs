@@ -24,13 +24,32 @@ pub(crate) const SHORT_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// only because the server compresses it.
 const ALWAYS_FITS: usize = 2_400;
 
-/// The last statement of a message. The commit waits for the disk only if a statement has granted
-/// or renewed a lock. At worst, a crash undoes a release, and the lock is free when its lease ends.
+/// The weakest setting with which a commit survives a crash. `on` would hang without its standby,
+/// but on Neon that standby is the disk.
+macro_rules! local_disk {
+    () => {
+        "case current_setting('synchronous_standby_names') when 'walproposer' then 'on' else 'local' end"
+    };
+}
+
+/// The last statement of a message of commands. The commit waits for the disk only if a statement has
+/// granted, renewed or kept a lock, and then even if the server would not. At worst, a crash undoes a
+/// release, and the lock is free when its lease ends.
 ///
 /// The value of `synchronous_commit` at the start of the commit decides. Recovery replays the WAL
 /// in commit order, so it cannot keep a grant and lose the release before it.
 /// <https://www.postgresql.org/docs/15/wal-async-commit.html>
-pub(crate) const SKIP_DISK: &str = "select set_config('synchronous_commit', 'off', true) where current_setting('tenure.durable', true) is distinct from 'on'";
+pub(crate) const CHOOSE_DISK: &str = concat!(
+    "select set_config('synchronous_commit', case when current_setting('tenure.durable', true) = 'on' then ", local_disk!(), " else 'off' end, true)
+    where current_setting('tenure.durable', true) is distinct from 'on' or current_setting('synchronous_commit') in ('off', 'local')"
+);
+
+/// The same for a message that always has to survive a crash.
+pub(crate) const WAIT_FOR_DISK: &str = concat!(
+    "select set_config('synchronous_commit', ",
+    local_disk!(),
+    ", true) where current_setting('synchronous_commit') in ('off', 'local')"
+);
 
 /// A key, and the positions of its commands in the batch.
 type KeyCommands<'a> = (&'a [u8], Vec<usize>);
@@ -92,8 +111,14 @@ fn split_into_transactions<'a>(
         .partition(|(key, _)| key.len() > ALWAYS_FITS);
 
     // Releases get a transaction of their own. From its first notification to its commit, a
-    // transaction blocks all others that notify. So it should not wait for the disk.
-    let is_release = |at: &usize| matches!(commands[*at].action, Action::Release { .. });
+    // transaction blocks all others that notify. So it should not wait for the disk, as a minimum
+    // hold does.
+    let is_release = |at: &usize| match commands[*at].action {
+        Action::Release { after_release, .. } => {
+            !matches!(after_release, AfterRelease::KeepLocked(_))
+        }
+        _ => false,
+    };
     let (releases, others) = short_keys
         .into_iter()
         .partition(|(_, positions)| positions.iter().all(is_release));
@@ -229,7 +254,7 @@ impl<'a> Layout<'a> {
             places.retain(|place| outputs[*place].len() < keys[*place].1.len());
         }
 
-        message.add(SKIP_DISK, &[]);
+        message.add(CHOOSE_DISK, &[]);
         Layout {
             keys,
             marks,

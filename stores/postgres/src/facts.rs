@@ -5,6 +5,7 @@ use tenure_client::engine::Bytes;
 use tokio_postgres::Row;
 
 use crate::error::PostgresError;
+use crate::row_security;
 use crate::table::PostgresTable;
 
 /// Selects settings that matter for locks, and the state of the tables. A fact that does not apply
@@ -56,15 +57,6 @@ pub(crate) const STANDBYS: &str =
     "select 'standbys', count(*)::text from pg_stat_replication join pg_stat_activity a using (pid)
     where a.datid is null having count(*) > 0";
 
-/// Selects the tables in which row-level security hides all rows, because no policy lets this user
-/// read. The role 0 is `public`.
-const HIDDEN_TABLES: &str = "select 'hidden_tables', string_agg(name, ', ' order by name)
-    from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results']) name
-    where row_security_active(to_regclass(name)::oid) and not exists (
-      select from pg_policy, unnest(polroles) role_id
-      where polrelid = to_regclass(name) and polpermissive and polcmd in ('*', 'r')
-        and (role_id = 0 or pg_has_role(nullif(role_id, 0), 'usage')))";
-
 /// Returns whether commits wait for a synchronous standby that is missing or silent.
 pub(crate) fn lacks_standby(table: &PostgresTable<'_>) -> Result<bool, PostgresError> {
     Ok(!table.query(STANDBY)?.is_empty())
@@ -80,10 +72,10 @@ pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, Pos
     rows.extend(table.query(publications)?);
     rows.extend(table.query(STANDBY)?);
     rows.extend(table.query(STANDBYS)?);
-    // Tenure must also work for a user who may not read `pg_policy`.
-    rows.extend(table.query(HIDDEN_TABLES).unwrap_or_default());
 
     let text = |row: &Row, column| row.get::<_, Option<&str>>(column).map(Bytes::from);
     let facts = rows.iter().filter_map(|row| text(row, 0).zip(text(row, 1)));
-    Ok(facts.collect())
+    let hidden = row_security::hidden_tables(table)?.join(", ");
+    let hidden = (!hidden.is_empty()).then(|| ("hidden_tables".into(), hidden.as_str().into()));
+    Ok(facts.chain(hidden).collect())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, ResultChange};
 
-use crate::batch::SHORT_LOCK_TIMEOUT;
+use crate::batch::{SHORT_LOCK_TIMEOUT, WAIT_FOR_DISK};
 use crate::decode::hex;
 use crate::error::{Cause, PostgresError};
 use crate::message::{self, Message, bytes, list, number};
@@ -88,6 +88,7 @@ pub(crate) fn change(
         ];
         statements[at] = message.add(statement, &values);
     }
+    message.add(WAIT_FOR_DISK, &[]);
     let rows = message::execute_all(table.connection, table.timeout, &[message]).remove(0)?;
     Ok(statements.iter().map(|at| !rows[*at].is_empty()).collect())
 }

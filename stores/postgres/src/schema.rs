@@ -6,7 +6,7 @@ use tokio_postgres::types::Type;
 
 use crate::connection::Param;
 use crate::error::PostgresError;
-use crate::table::{CREATE_TABLES, PostgresTable, compress_keys, create_results};
+use crate::table::{CREATE_TABLES, PostgresTable, create_results, finish_tables};
 
 /// Lets only one client create the tables at a time, because `create table if not exists` fails if
 /// it runs twice at once. With `read committed`, the second client sees what the first one has
@@ -121,7 +121,7 @@ pub(crate) fn create_tables(
 
 /// Adds the table for results to the tables of an earlier version. Returns whether that has worked.
 pub(crate) fn create_results_table(table: &PostgresTable<'_>) -> bool {
-    let create = concat!(create_results!(), compress_keys!("'tenure_results'"));
+    let create = concat!(create_results!(), finish_tables!("'tenure_results'"));
     let create = format!(
         "set local lock_timeout = 500;{ONE_AT_A_TIME}{REFUSE_DURING_RESTORE}{USE_EXISTING_SCHEMA}{BECOME_OWNER}{create}"
     );

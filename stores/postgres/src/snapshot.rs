@@ -67,7 +67,7 @@ fn statements_are_those_of_the_snapshot() {
         ("Forget a result", &[results::FORGET]),
         (
             "The end: skip the disk unless a lock was granted or renewed",
-            &[batch::SKIP_DISK],
+            &[batch::CHOOSE_DISK],
         ),
     ];
     let section = |(title, statements): (&str, &[&str])| {

@@ -23,7 +23,7 @@ use crate::error::{self, Cause, PostgresError};
 use crate::login::Listener;
 use crate::message::{self, MAX_LOCK_TIMEOUT};
 use crate::table::PostgresTable;
-use crate::{facts, results, schema, shared, sweep};
+use crate::{facts, results, row_security, schema, shared, sweep};
 
 /// The largest number of commands in one round trip.
 const MAX_BATCH_SIZE: usize = 1_000;
@@ -46,6 +46,8 @@ pub(crate) struct Postgres {
     lacks_table: bool,
     /// Since when `tenure_results` has been missing, or since the last attempt to create it.
     lacks_results_since: Option<Instant>,
+    /// Whether row-level security hid results at the last check.
+    hides_results: bool,
     /// The connection, or the reason why there is none.
     connection: Result<PostgresConnection, PostgresError>,
     /// Whether the connection goes through a pooler, which does not forward notifications.
@@ -81,6 +83,7 @@ impl Postgres {
             creates_tables,
             lacks_table: false,
             lacks_results_since: None,
+            hides_results: false,
             connection: Err(error::closed()),
             is_pooled: false,
             lacks_standby: false,
@@ -160,6 +163,8 @@ impl Postgres {
             schema::select(&table, path)?;
             greeting = table.greet()?;
         }
+
+        self.hides_results = greeting.has_row_security && row_security::check_locks(&table)?;
 
         // `$user` is another schema for each user.
         let is_schema_named = path.is_some_and(|path| !path.contains("$user"));
@@ -252,6 +257,10 @@ impl Postgres {
         timeout: Duration,
         query: impl Fn(&PostgresTable<'_>) -> Result<T, PostgresError>,
     ) -> Result<T, PostgresError> {
+        if self.hides_results {
+            self.query(timeout, |table| row_security::check_results(&table))?;
+            self.hides_results = false;
+        }
         let creates_tables = self.creates_tables;
         let mut since = self.lacks_results_since.take();
         let is_restoring = self.incomplete_since.is_some();

@@ -27,11 +27,17 @@ create index if not exists tenure_results_until on tenure_results (until_us);
 }
 pub(crate) use create_results;
 
-/// The statement that selects LZ4 for the keys of these tables.
-macro_rules! compress_keys {
+/// The statements that close these tables to the roles of a web API, and select LZ4 for their keys.
+macro_rules! finish_tables {
     ($tables:literal) => {
         concat!(
-            "do $$ declare t text; begin
+            "do $$ declare t text; r text; begin
+  for t, r in select c.oid::regclass::text, rolname from pg_class c, pg_roles u where c.oid = any (array[", $tables, "]::regclass[])
+      and rolname in ('anon', 'authenticated') and u.oid <> relowner and pg_has_role(relowner, 'usage') loop
+    execute 'revoke all on ' || t || ' from ' || r;
+  end loop;
+end $$;
+do $$ declare t text; begin
   if exists (select from pg_settings where name = 'default_toast_compression' and 'lz4' = any (enumvals)) then
     for t in select attrelid::regclass::text from pg_attribute where attname = 'key' and attcompression <> 'l'
         and attrelid = any (array[", $tables, "]::regclass[]) loop
@@ -43,7 +49,7 @@ end $$;"
         )
     };
 }
-pub(crate) use compress_keys;
+pub(crate) use finish_tables;
 
 /// The statements that create the tables. Execute them if Tenure may not create tables in your
 /// database.
@@ -51,6 +57,9 @@ pub(crate) use compress_keys;
 /// The user of your program needs `select`, `insert`, `update` and `delete` on these tables.
 ///
 /// The column `slot` is always 0. It is part of the primary key, and so of the stored format.
+///
+/// The roles `anon` and `authenticated` lose their rights on the tables. Supabase gives them all
+/// rights on each new table, which anybody could use through its web API.
 ///
 /// The longest keys fit into an index only if they are compressed. The default method gives up on
 /// some of them, so the statements select LZ4 if the server has it.
@@ -67,7 +76,7 @@ create index if not exists tenure_holders_most on tenure_holders (key, most) whe
 create table if not exists tenure_queue (
   key bytea not null, token bytea not null, came_us bigint not null, alive_us bigint not null, lease_us bigint not null,
   most bigint not null default 1, primary key (key, token));
-", create_results!(), compress_keys!("'tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results'"));
+", create_results!(), finish_tables!("'tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results'"));
 
 /// The oldest supported version. It is the first that has `as materialized`.
 const MIN_VERSION: i32 = 120_000;
@@ -97,7 +106,7 @@ macro_rules! is_shared {
 }
 pub(crate) use is_shared;
 
-/// Makes the commit wait for the disk. A statement that grants or renews a lock must evaluate this.
+/// Makes the commit wait for the disk. A statement that grants, renews or keeps a lock must evaluate this.
 macro_rules! durable {
     () => {
         "set_config('tenure.durable', 'on', true)"
@@ -142,7 +151,8 @@ const GREETING: &str = concat!(
     ", to_regclass('tenure_locks') is not null, coalesce(
       (select relnamespace from pg_class where oid = to_regclass('tenure_results'))
       = (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), false),
-      current_setting('synchronous_standby_names') <> ''"
+      current_setting('synchronous_standby_names') <> '', exists (select from
+        unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results']) name where row_security_active(to_regclass(name)::oid))"
 );
 
 /// Subscribes to notifications of forced releases. Also prevents the server from closing an idle
@@ -215,6 +225,8 @@ pub(crate) struct Greeting {
     pub(crate) version: i32,
     /// Whether the server is set up to wait for a synchronous standby.
     pub(crate) names_standby: bool,
+    /// Whether row-level security applies to this user on one of the tables.
+    pub(crate) has_row_security: bool,
 }
 
 /// A connection on which statements are executed, with a timeout for each.
@@ -239,6 +251,7 @@ impl PostgresTable<'_> {
             has_results_table: row.get(6),
             version: row.get(3),
             names_standby: row.get(7),
+            has_row_security: row.get(8),
             process: row.get(1),
             is_read_only: row.get(2),
         })

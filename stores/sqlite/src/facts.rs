@@ -4,13 +4,11 @@ use std::path::Path;
 
 use tenure_client::engine::Bytes;
 
-use crate::clock;
 use crate::disk;
 use crate::file::OpenFile;
-use crate::table::Now;
 
 /// Returns the facts with their names. Omits those that cannot be read.
-pub(crate) fn facts(file: &OpenFile, path: &Path, now: Now) -> Vec<(Bytes, Bytes)> {
+pub(crate) fn facts(file: &OpenFile, path: &Path) -> Vec<(Bytes, Bytes)> {
     let conn = &file.conn;
     let mut facts: Vec<(&str, String)> = vec![("sqlite_version", rusqlite::version().to_owned())];
     let journal = conn.pragma_query_value(None, "journal_mode", |row| row.get::<_, String>(0));
@@ -19,13 +17,8 @@ pub(crate) fn facts(file: &OpenFile, path: &Path, now: Now) -> Vec<(Bytes, Bytes
         let value = conn.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
         facts.extend(value.ok().map(|value| (name, value.to_string())));
     }
-    let step = clock::step(conn, now).ok().flatten();
-    facts.extend(step.map(|us| ("clock_step_us", us.to_string())));
     facts.extend(mode(path).map(|mode| ("file_mode", mode)));
     facts.extend(disk::free(path).map(|bytes| ("free_bytes", bytes.to_string())));
-    if file.is_mounted_alone {
-        facts.push(("mounted_alone", "yes".to_owned()));
-    }
     let bytes = |text: &str| Bytes::from(text.as_bytes());
     let facts = facts.iter();
     facts

@@ -54,6 +54,7 @@ mod facts;
 mod file;
 mod forks;
 mod identity;
+mod place;
 mod results;
 mod store;
 mod sweep;
@@ -66,7 +67,7 @@ use tenure_client::engine::{Engine, open_with};
 use tenure_client::runtime::{Driver, Runtime};
 use tenure_client::{Config, Error, Locks, Reason};
 
-use clock::Uptime;
+use clock::Machine;
 use store::{Sqlite, WallClock};
 
 /// The driver, in the version that [`transaction`] uses.
@@ -116,14 +117,11 @@ pub fn open_by_clock<B: Runtime>(
     config: &Config,
     clock: impl Fn() -> u64 + Send + 'static,
 ) -> Result<(Locks, Driver), Error> {
-    let engine = engine_by(config, (Box::new(clock), || None))?;
+    let engine = engine_by(config, (Box::new(clock), None))?;
     open_with(runtime, config, engine)
 }
 
-fn engine_by(
-    config: &Config,
-    clocks: (WallClock, fn() -> Option<Uptime>),
-) -> Result<Sqlite, Error> {
+fn engine_by(config: &Config, clocks: (WallClock, Option<Machine>)) -> Result<Sqlite, Error> {
     let Some(path) = config.file() else {
         let text =
             "these settings name no file: use Config::in_file, or a URL such as sqlite:locks.db";
@@ -137,7 +135,7 @@ fn engine_by(
 /// Items that only the crates and tests of Tenure need. **Not for users.**
 #[doc(hidden)]
 pub mod internal {
-    use super::{Config, Engine, Error, SystemTime, UNIX_EPOCH, Uptime, engine_by};
+    use super::{Config, Engine, Error, Machine, SystemTime, UNIX_EPOCH, engine_by};
 
     /// Creates the store itself, for tests that compare stores.
     ///
@@ -150,6 +148,6 @@ pub mod internal {
                 u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
             })
         };
-        engine_by(config, (Box::new(wall), Uptime::read))
+        engine_by(config, (Box::new(wall), Machine::read()))
     }
 }

@@ -30,7 +30,7 @@ pub(crate) fn change(
 ) -> Result<bool> {
     debug_assert!(!conn.is_autocommit(), "a result changes in a transaction");
     let is_changed = match &change.token {
-        Some(token) => locks.load(conn, key, None)?.is_exclusive_holder(token),
+        Some(token) => locks.load(conn, key, None, now)?.is_exclusive_holder(token),
         None => read(conn, key, now)?.is_some(),
     };
     if !is_changed {

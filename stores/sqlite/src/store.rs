@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use tenure_client::engine::{
-    Action, Bytes, Command, ConnectionKind, Description, Engine, KeyInfo, Progress, QueueInfo,
-    Reply, ResultChange, StoreError,
+    Action, AfterRelease, Bytes, Command, ConnectionKind, Description, Engine, KeyInfo, Progress,
+    QueueInfo, Reply, ResultChange, StoreError,
 };
-use tenure_client::{Capabilities, Risk, StoreFault};
+use tenure_client::{Capabilities, StoreFault};
 use tenure_core::record::Record;
 
-use crate::clock::{self, Uptime};
+use crate::clock::Machine;
 use crate::disk;
 use crate::error;
 use crate::facts::facts;
@@ -40,8 +40,8 @@ pub(crate) struct Sqlite {
     /// creates it.
     pub(crate) creates_file: bool,
     wall: WallClock,
-    /// Reads the uptime of the machine. Returns `None` if `wall` is not the clock of the system.
-    uptime: fn() -> Option<Uptime>,
+    /// `None` if `wall` is not the clock of the system.
+    machine: Option<Machine>,
     open: Option<Open>,
     /// Why the last attempt to open the file failed. Calls that were queued after it return the
     /// same error.
@@ -63,7 +63,7 @@ impl Sqlite {
     pub(crate) fn new(
         path: &Path,
         table: Option<&str>,
-        (wall, uptime): (WallClock, fn() -> Option<Uptime>),
+        (wall, machine): (WallClock, Option<Machine>),
     ) -> Sqlite {
         Sqlite {
             // Use an absolute path, because the process may change its working directory.
@@ -71,14 +71,16 @@ impl Sqlite {
             table: table.map_or_else(SqliteTable::own, SqliteTable::dotnet),
             creates_file: true,
             wall,
-            uptime,
+            machine,
             open: None,
             open_error: None,
         }
     }
 
     fn now(&self) -> Now {
-        Now::of((self.wall)())
+        let now = Now::of((self.wall)());
+        let clocks = self.machine.map(|it| it.compare(now.us));
+        Now { clocks, ..now }
     }
 
     fn file(&self) -> Result<&OpenFile, StoreError> {
@@ -118,8 +120,8 @@ impl Sqlite {
         }
     }
 
-    /// Like [`write`](Sqlite::write), but waits for the disk. Unlike a lock, a result still matters
-    /// after a crash of the system.
+    /// Like [`write`](Sqlite::write), but waits for the disk. Unlike a lease, a result or a minimum
+    /// hold still matters after a crash of the system.
     fn write_durably<T>(
         &self,
         write: impl Fn(&Connection, Now) -> rusqlite::Result<T>,
@@ -197,17 +199,24 @@ impl Sqlite {
         if let Action::Acquire { queue: None, .. } | Action::Read { .. } = command.action {
             // A refused request only reads, so it does not delay other clients that write.
             let reply = self.read(|conn, now| {
-                let mut record = self.table.load(conn, key, needs)?;
-                Ok(record.execute(now.us, command))
+                let record = self.table.load_unmoved(conn, command, now)?;
+                Ok(record.map(|mut record| record.execute(now.us, command)))
             })?;
-            if let Reply::Refused(_) = reply {
+            if let Some(reply @ Reply::Refused(_)) = reply {
                 return Ok(reply);
             }
         }
-        self.write(|conn, now| {
+        let write = |conn: &Connection, now: Now| {
             let execute = |record: &mut Record| record.execute(now.us, command);
-            self.table.update(conn, key, needs, execute)
-        })
+            self.table.update(conn, key, needs, now, execute)
+        };
+        match command.action {
+            Action::Release {
+                after_release: AfterRelease::KeepLocked(_),
+                ..
+            } => self.write_durably(write),
+            _ => self.write(write),
+        }
     }
 
     /// Checks that the path still leads to the file that was opened. If the file was deleted, other
@@ -247,9 +256,8 @@ impl Sqlite {
             }
             open.writes += 1;
             if open.writes % SWEEP_EVERY == 0 {
-                let now = Now::of((self.wall)());
                 // If this fails, a later call deletes the rows.
-                let _ = sweep(&open.file.conn, &self.table, now);
+                let _ = self.read(|conn, now| sweep(conn, &self.table, now));
             }
         }
         Ok(())
@@ -270,14 +278,9 @@ impl Engine for Sqlite {
         }
         let file = file::open(&self.path, &self.table, timeout)
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
+        self.table.add_stamps(&file.conn);
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
         let _ = sweep(&file.conn, &self.table, self.now());
-        if let Some(uptime) = (self.uptime)()
-            && !self.table.is_dotnet()
-        {
-            // If this fails, the next client that opens the file records the clock.
-            let _ = clock::update_record(&file.conn, &uptime, self.now());
-        }
         disk::extend_file(&file.conn, &self.path).map_err(|error| error::of(&error, &self.path))?;
         self.open = Some(Open {
             file,
@@ -287,11 +290,6 @@ impl Engine for Sqlite {
             pages: Cell::new(0),
         });
         Ok(())
-    }
-
-    fn risk(&self) -> Option<Risk> {
-        let file = &self.open.as_ref()?.file;
-        file.is_mounted_alone.then_some(Risk::MountedFile)
     }
 
     fn execute(
@@ -312,7 +310,7 @@ impl Engine for Sqlite {
             return Ok(keys.iter().map(|_| KeyInfo::default()).collect());
         }
         let inspect_key = |conn: &Connection, key: &Bytes, now: Now| {
-            Ok(self.table.load(conn, key, None)?.inspect(now.us))
+            Ok(self.table.load(conn, key, None, now)?.inspect(now.us))
         };
         self.read(|conn, now| {
             // The transaction makes all tables be read in the same state.
@@ -329,7 +327,7 @@ impl Engine for Sqlite {
         self.prepare(timeout)?;
         self.read(|conn, now| {
             let inspect_key =
-                |key: &Bytes| Ok(self.table.load(conn, key, None)?.inspect_queue(now.us));
+                |key: &Bytes| Ok(self.table.load(conn, key, None, now)?.inspect_queue(now.us));
             keys.iter().map(inspect_key).collect()
         })
     }
@@ -355,7 +353,7 @@ impl Engine for Sqlite {
         }
         self.write(|conn, now| {
             let remove = |record: &mut Record| record.force_release(now.us, by, expected_token);
-            self.table.update(conn, key, None, remove)
+            self.table.update(conn, key, None, now, remove)
         })
     }
 
@@ -401,7 +399,7 @@ impl Engine for Sqlite {
 
     fn facts(&mut self, timeout: Duration) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.prepare(timeout)?;
-        Ok(facts(self.file()?, &self.path, self.now()))
+        Ok(facts(self.file()?, &self.path))
     }
 
     fn changes(&mut self, timeout: Duration) -> Result<Option<Vec<Bytes>>, StoreError> {
@@ -434,7 +432,7 @@ mod tests {
     fn command_after_a_failed_open_returns_the_error_of_the_open() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("no/such/locks.db");
-        let clocks: (WallClock, fn() -> Option<Uptime>) = (Box::new(|| 0), || None);
+        let clocks: (WallClock, _) = (Box::new(|| 0), None);
         let mut store = Sqlite::new(&path, None, clocks);
         let timeout = Duration::from_secs(1);
         let error = store.open(timeout).unwrap_err();

@@ -13,8 +13,8 @@ pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<
     // set.
     let day_ago = Now::of(now.us.saturating_sub(DAY_US));
     let swept = [
-        ("tenure_locks", "key", "until_ms"),
-        ("tenure_holders", "key, value", "until_ms"),
+        ("tenure_locks", "key", locks.latest_end()),
+        ("tenure_holders", "key, value", locks.latest_end()),
         ("tenure_forced", "key", "until_ms"),
         ("tenure_queue", "key, value", "alive_ms"),
         ("tenure_fences", "key", "fence / 1000"),
@@ -36,10 +36,16 @@ pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<
         };
         let over = format!("from {table} where {until_ms} < ?1 and {is_unused} limit");
         let any = format!("select 1 {over} 1");
-        if one(conn, &any, params![before.ms], |row| row.get::<_, i64>(0))?.is_some() {
+        let clocks = [
+            now.clocks.map(|it| it.boot),
+            now.clocks.map(|it| it.ahead_ms),
+        ];
+        let values = params![before.ms, clocks[0], clocks[1]];
+        let values = &values[..conn.prepare_cached(&any)?.parameter_count()];
+        if one(conn, &any, values, |row| row.get::<_, i64>(0))?.is_some() {
             // Delete few rows at a time, so that a lock that waits for this is not delayed much.
             let delete = format!("delete from {table} where ({key}) in (select {key} {over} 500)");
-            run(conn, &delete, params![before.ms])?;
+            run(conn, &delete, values)?;
         }
     }
     Ok(())

@@ -12,11 +12,16 @@
 
 use std::time::Duration;
 
-use rusqlite::{Connection, OptionalExtension, Row, params};
+use rusqlite::{
+    Connection, OptionalExtension, Row, ToSql, Transaction, TransactionBehavior, params,
+    params_from_iter,
+};
 use tenure_client::engine::{Action, AfterRelease, Bytes, Command};
 use tenure_core::config::Sharing;
-use tenure_core::names::ALL_HOLDERS;
+use tenure_core::names::{ALL_HOLDERS, Token, TokenKind};
 use tenure_core::record::{HolderEntry, QueueEntry, Record};
+
+use crate::clock::{Clocks, Stamp};
 
 type Result<T> = rusqlite::Result<T>;
 
@@ -27,12 +32,18 @@ pub(crate) struct Now {
     pub(crate) us: u64,
     /// The time as it is stored in the file: in whole milliseconds, rounded down.
     pub(crate) ms: i64,
+    /// `None` if the machine does not tell its uptime.
+    pub(crate) clocks: Option<Clocks>,
 }
 
 impl Now {
     pub(crate) fn of(us: u64) -> Now {
         let ms = i64::try_from(us / 1_000).unwrap_or(i64::MAX);
-        Now { us, ms }
+        Now {
+            us,
+            ms,
+            clocks: None,
+        }
     }
 }
 
@@ -49,6 +60,24 @@ pub(crate) struct SqliteTable {
     put: String,
     delete: String,
     list: String,
+    /// Whether the rows of leases have a [`Stamp`].
+    has_stamps: bool,
+    holders: String,
+    /// Selects one holder, and of the others the one whose lease ends last. This is enough to renew,
+    /// and to see whether somebody holds the lock.
+    holder_and_last: String,
+    put_holder: String,
+}
+
+/// The columns of a [`Stamp`], and what stands for them in a table without stamps.
+const STAMP: &str = "boot, ahead_ms, lease_ms";
+const NO_STAMP: &str = "null, null, null";
+
+/// The record of a lock.
+struct Loaded {
+    record: Record,
+    /// The record as it is stored, if a step of the clock has moved one of its leases.
+    stored: Option<Record>,
 }
 
 const CREATE_TABLES: &str = "
@@ -64,27 +93,72 @@ create table if not exists tenure_queue (
     key blob not null, value blob not null, came_us integer not null, alive_ms integer not null,
     lease_ms integer not null, primary key (key, value)) strict, without rowid;";
 
-const HOLDERS: &str = "select value, until_ms, most from tenure_holders where key = ?1";
-/// Selects one holder, and of the others the one whose lease ends last. This is enough to renew,
-/// and to see whether somebody holds the lock.
-const HOLDER_AND_LAST: &str = "select * from (select value, until_ms, most from tenure_holders
-    where key = ?1 and value <> ?2 order by until_ms desc limit 1)
-    union all select value, until_ms, most from tenure_holders where key = ?1 and value = ?2";
 const QUEUE: &str =
     "select value, came_us, alive_ms, lease_ms, most from tenure_queue where key = ?1";
 
 impl SqliteTable {
-    /// Returns the table `tenure_locks`.
+    /// Returns the table `tenure_locks`, as it is before [`add_stamps`](SqliteTable::add_stamps).
     pub(crate) fn own() -> SqliteTable {
+        SqliteTable::own_with(false)
+    }
+
+    fn own_with(has_stamps: bool) -> SqliteTable {
+        let (stamp, columns, values) = match has_stamps {
+            true => (STAMP, format!(", {STAMP}"), ", ?, ?, ?"),
+            false => (NO_STAMP, String::new(), ""),
+        };
+        let holders =
+            format!("select value, until_ms, {stamp}, most from tenure_holders where key = ?1");
         SqliteTable {
             dotnet: None,
             create: "create table if not exists tenure_locks (
                 key blob primary key not null, value blob not null, until_ms integer not null) strict, without rowid"
                 .to_owned(),
-            load: load("value, until_ms from tenure_locks where key = ?1"),
-            put: "insert or replace into tenure_locks (key, value, until_ms) values (?1, ?2, ?3)".to_owned(),
+            load: load(&format!("value, until_ms, {stamp} from tenure_locks where key = ?1")),
+            put: format!("insert or replace into tenure_locks (key, value, until_ms{columns}) values (?, ?, ?{values})"),
             delete: "delete from tenure_locks where key = ?1".to_owned(),
-            list: "select key from tenure_locks where key >= ?1 and until_ms > ?2 order by key".to_owned(),
+            list: format!("select key, until_ms, {stamp} from tenure_locks where key >= ?1 order by key"),
+            has_stamps,
+            holder_and_last: format!(
+                "select * from ({holders} and value <> ?2 order by until_ms desc limit 1) union all {holders} and value = ?2"
+            ),
+            holders,
+            put_holder: format!(
+                "insert or replace into tenure_holders (key, value, until_ms, most{columns}) values (?, ?, ?, ?{values})"
+            ),
+        }
+    }
+
+    /// Adds the columns of stamps to Tenure's own tables, and uses them. Older clients leave them
+    /// empty. If that fails, as on a full disk, locks work without them.
+    pub(crate) fn add_stamps(&mut self, conn: &Connection) {
+        if self.is_dotnet() {
+            return;
+        }
+        let stamped = SqliteTable::own_with(true);
+        let add = || {
+            let transaction = Transaction::new_unchecked(conn, TransactionBehavior::Immediate)?;
+            for table in ["tenure_locks", "tenure_holders"] {
+                STAMP
+                    .split(", ")
+                    .try_for_each(|column| add_column(conn, table, column, "integer"))?;
+            }
+            transaction.commit()
+        };
+        let has_columns = conn.prepare_cached(&stamped.load).is_ok() || add().is_ok();
+        *self = if has_columns {
+            stamped
+        } else {
+            SqliteTable::own()
+        };
+    }
+
+    /// Returns the SQL for the end of the lease in a row, as far as a step forward has delayed it.
+    /// It needs the [clocks](Now::clocks) as `?2` and `?3`.
+    pub(crate) fn latest_end(&self) -> &'static str {
+        match self.has_stamps {
+            true => "until_ms + iif(boot = ?2, max(?3 - ahead_ms, 0), 0)",
+            false => "until_ms",
         }
     }
 
@@ -103,7 +177,7 @@ impl SqliteTable {
             ),
             load: load(&format!(
                 "cast(owner_id as blob), case when expires_at < '9999' then
-                coalesce(cast(unixepoch(expires_at, 'subsec') * 1000 as integer), {ENDLESS}) else {ENDLESS} end
+                coalesce(cast(unixepoch(expires_at, 'subsec') * 1000 as integer), {ENDLESS}) else {ENDLESS} end, {NO_STAMP}
                 from {table} where resource_id = cast(?1 as text)"
             )),
             put: format!(
@@ -115,9 +189,11 @@ impl SqliteTable {
             ),
             delete: format!("delete from {table} where resource_id = cast(?1 as text)"),
             list: format!(
-                "select cast(resource_id as blob) from {table} where resource_id >= cast(?1 as text)
-                and (expires_at >= '9999' or unixepoch(expires_at, 'subsec') * 1000 > ?2) order by resource_id"
+                "select cast(resource_id as blob), iif(expires_at >= '9999', {ENDLESS},
+                coalesce(cast(unixepoch(expires_at, 'subsec') * 1000 as integer), 0)), {NO_STAMP}
+                from {table} where resource_id >= cast(?1 as text) order by resource_id"
             ),
+            ..SqliteTable::own()
         }
     }
 
@@ -130,7 +206,7 @@ impl SqliteTable {
     /// alone.
     pub(crate) fn is_registered(&self, conn: &Connection) -> Result<bool> {
         // These statements fail if a table or a column is missing.
-        for sql in [&self.load, HOLDERS, QUEUE] {
+        for sql in [&self.load, &self.holders, QUEUE] {
             conn.prepare_cached(sql)?;
         }
         let select = "select exists (select 1 from tenure_shared_table where name = ?1)";
@@ -162,18 +238,20 @@ impl SqliteTable {
         conn: &Connection,
         key: &[u8],
         command: Option<&Command<'_>>,
+        now: Now,
         change: impl FnOnce(&mut Record) -> T,
     ) -> Result<T> {
         debug_assert!(!conn.is_autocommit(), "a record changes in a transaction");
-        let before = self.load(conn, key, command)?;
-        let mut after = before.clone();
+        let Loaded { record, stored } = self.load_both(conn, key, command, now)?;
+        let mut after = record.clone();
+        let before = stored.unwrap_or(record);
         let done = change(&mut after);
         debug_assert!(
             after.queue.is_empty() || command.and_then(only_holder).is_none(),
             "nobody joins a queue that was not loaded"
         );
         if !is_early_heartbeat(&before, &after) {
-            self.save(conn, key, &before, &after)?;
+            self.save(conn, key, &before, &after, now)?;
         }
         Ok(done)
     }
@@ -185,9 +263,35 @@ impl SqliteTable {
         conn: &Connection,
         key: &[u8],
         command: Option<&Command<'_>>,
+        now: Now,
     ) -> Result<Record> {
+        Ok(self.load_both(conn, key, command, now)?.record)
+    }
+
+    /// Like [`load`](SqliteTable::load), but `None` if the record has to be saved, because a step of
+    /// the clock has moved it.
+    pub(crate) fn load_unmoved(
+        &self,
+        conn: &Connection,
+        command: &Command<'_>,
+        now: Now,
+    ) -> Result<Option<Record>> {
+        let loaded = self.load_both(conn, command.key, Some(command), now)?;
+        Ok(loaded.stored.is_none().then_some(loaded.record))
+    }
+
+    fn load_both(
+        &self,
+        conn: &Connection,
+        key: &[u8],
+        command: Option<&Command<'_>>,
+        now: Now,
+    ) -> Result<Loaded> {
         let mut record = Record::default();
         let mut is_shared = false;
+        // Each holder as it is stored, and when its lease really ends.
+        let mut holders = Vec::new();
+        let is_moved = |(place, end): &(HolderEntry, u64)| place.until != *end;
 
         // One statement returns up to three rows: the holder, the marker and the fencing token. For
         // a shared lock, the first row stands for all holders, and has their common fencing token.
@@ -198,42 +302,68 @@ impl SqliteTable {
                 "fence" => record.fence = u64::try_from(row.get::<_, i64>(2)?).ok(),
                 "note" => record.force_release_marker = Some((bytes(row, 1)?, time(row, 2)?)),
                 _ => {
-                    let place = HolderEntry {
-                        token: bytes(row, 1)?,
-                        until: time(row, 2)?,
-                        sharing: Sharing::Exclusive,
-                    };
-                    match place.token.strip_prefix(ALL_HOLDERS) {
-                        None => record.holders.push(place),
-                        Some(fence) => {
-                            is_shared = true;
-                            record.shared_fence = std::str::from_utf8(fence)
-                                .ok()
-                                .and_then(|it| it.parse().ok());
-                        }
+                    let (token, (until, end)) = (bytes(row, 1)?, lease_ends(row, 2, now)?);
+                    if let Some(fence) = token.strip_prefix(ALL_HOLDERS) {
+                        is_shared = true;
+                        record.shared_fence = std::str::from_utf8(fence)
+                            .ok()
+                            .and_then(|it| it.parse().ok());
                     }
+                    let sharing = Sharing::Exclusive;
+                    holders.push((
+                        HolderEntry {
+                            token,
+                            until,
+                            sharing,
+                        },
+                        end,
+                    ));
                 }
             }
         }
 
-        // Many clients can share a lock or wait for it, so skip the rows that are not needed.
+        // Many clients can share a lock or wait for it, so skip the rows that are not needed. But
+        // after a step of the clock, the stored times do not tell which lease ends last.
         let needed = command.and_then(|command| Some((command.tokens, only_holder(command)?)));
-        record.holders = match needed {
-            _ if !is_shared => record.holders,
-            Some((tokens, attempt)) => {
+        if is_shared {
+            let place = |row: &Row<'_>| place(row, now);
+            let mut some = None;
+            if let Some((tokens, attempt)) = needed.filter(|_| !holders.iter().any(is_moved)) {
                 let token = tokens.token(attempt);
-                let holder = params![key, token.as_bytes()];
-                all(conn, HOLDER_AND_LAST, holder, place)?
+                some = Some(all(
+                    conn,
+                    &self.holder_and_last,
+                    params![key, token.as_bytes()],
+                    place,
+                )?);
             }
-            None => all(conn, HOLDERS, params![key], place)?,
-        };
+            holders = match some.filter(|some| !some.iter().any(is_moved)) {
+                Some(some) => some,
+                None => all(conn, &self.holders, params![key], place)?,
+            };
+        }
         if needed.is_none() {
             record.queue = all(conn, QUEUE, params![key], entry)?;
         }
-        Ok(record)
+
+        let stored = holders.iter().any(is_moved).then(|| {
+            let mut stored = record.clone();
+            stored.holders = holders.iter().map(|(place, _)| place.clone()).collect();
+            stored
+        });
+        let moved = |(place, until)| HolderEntry { until, ..place };
+        record.holders = holders.into_iter().map(moved).collect();
+        Ok(Loaded { record, stored })
     }
 
-    fn save(&self, conn: &Connection, key: &[u8], before: &Record, after: &Record) -> Result<()> {
+    fn save(
+        &self,
+        conn: &Connection,
+        key: &[u8],
+        before: &Record,
+        after: &Record,
+        now: Now,
+    ) -> Result<()> {
         debug_assert!(after.fence >= before.fence, "a fence never falls");
         debug_assert!(
             after.force_release_marker.is_some() || before.force_release_marker.is_none(),
@@ -244,7 +374,12 @@ impl SqliteTable {
         let row = row_of(after);
         match row {
             _ if row == row_of(before) => {}
-            Some((token, until)) => run(conn, &self.put, params![key, token, ms(until)])?,
+            Some((token, until)) => self.put_lease(
+                conn,
+                &self.put,
+                params![key, token, ms(until)],
+                self.stamp(&token, until, now),
+            )?,
             None => run(conn, &self.delete, params![key])?,
         }
 
@@ -265,10 +400,18 @@ impl SqliteTable {
             delete("tenure_holders", &place.token)?;
         }
         for place in new {
-            let put = "insert or replace into tenure_holders (key, value, until_ms, most) values (?1, ?2, ?3, ?4)";
-            let until_ms = ms(place.until);
-            let most = place.sharing.max_holders();
-            run(conn, put, params![key, &*place.token, until_ms, most])?;
+            let values = params![
+                key,
+                &*place.token,
+                ms(place.until),
+                place.sharing.max_holders()
+            ];
+            self.put_lease(
+                conn,
+                &self.put_holder,
+                values,
+                self.stamp(&place.token, place.until, now),
+            )?;
         }
 
         let (gone, new) = changes(&before.queue, &after.queue);
@@ -305,9 +448,47 @@ impl SqliteTable {
     /// Returns the keys of held locks that begin with `start`.
     pub(crate) fn list(&self, conn: &Connection, start: &[u8], now: Now) -> Result<Vec<Bytes>> {
         let mut statement = conn.prepare_cached(&self.list)?;
-        let keys = statement.query_map(params![start, now.ms], |row| bytes(row, 0))?;
-        keys.take_while(|key| !matches!(key, Ok(key) if !key.starts_with(start)))
-            .collect()
+        let mut rows = statement.query(params![start])?;
+        let mut keys = Vec::new();
+        while let Some(row) = rows.next()? {
+            let key = bytes(row, 0)?;
+            if !key.starts_with(start) {
+                break;
+            }
+            keys.extend((lease_ends(row, 1, now)?.1 > now.us).then_some(key));
+        }
+        Ok(keys)
+    }
+
+    /// A minimum hold is meant by the wall clock, like a record.
+    fn stamp(&self, token: &[u8], until: u64, now: Now) -> Option<Stamp> {
+        let clocks = now.clocks.filter(|_| self.has_stamps)?;
+        let is_minimum_hold =
+            Token::parse(token).is_some_and(|it| it.kind == TokenKind::MinHoldPlaceholder);
+        (!is_minimum_hold).then(|| Stamp {
+            clocks,
+            lease_ms: ms(until).saturating_sub(now.ms),
+        })
+    }
+
+    fn put_lease(
+        &self,
+        conn: &Connection,
+        sql: &str,
+        values: &[&dyn ToSql],
+        stamp: Option<Stamp>,
+    ) -> Result<()> {
+        let columns = stamp.map(|it| [it.clocks.boot, it.clocks.ahead_ms, it.lease_ms]);
+        let columns = columns.map_or([None; 3], |columns| columns.map(Some));
+        let columns = columns
+            .iter()
+            .filter(|_| self.has_stamps)
+            .map(|it| it as &dyn ToSql);
+        run(
+            conn,
+            sql,
+            params_from_iter(values.iter().copied().chain(columns)),
+        )
     }
 }
 
@@ -327,8 +508,8 @@ pub(crate) fn all_forced(conn: &Connection, now: Now) -> Result<Vec<Bytes>> {
 /// fencing token. A join would take ten times as long.
 fn load(holder: &str) -> String {
     format!(
-        "select 'holder', {holder} union all select 'note', note, until_ms from tenure_forced where key = ?1
-        union all select 'fence', null, fence from tenure_fences where key = ?1"
+        "select 'holder', {holder} union all select 'note', note, until_ms, {NO_STAMP} from tenure_forced where key = ?1
+        union all select 'fence', null, fence, {NO_STAMP} from tenure_fences where key = ?1"
     )
 }
 
@@ -407,12 +588,36 @@ fn changes<'a, T: PartialEq>(before: &'a [T], mut after: &'a [T]) -> (Vec<&'a T>
     (gone, after)
 }
 
-fn place(row: &Row<'_>) -> Result<HolderEntry> {
-    Ok(HolderEntry {
-        token: bytes(row, 0)?,
-        until: time(row, 1)?,
-        sharing: Sharing::limited(row.get(2)?),
-    })
+/// Returns a holder as it is stored, and when its lease really ends.
+fn place(row: &Row<'_>, now: Now) -> Result<(HolderEntry, u64)> {
+    let (until, end) = lease_ends(row, 1, now)?;
+    let (token, sharing) = (bytes(row, 0)?, Sharing::limited(row.get(5)?));
+    Ok((
+        HolderEntry {
+            token,
+            until,
+            sharing,
+        },
+        end,
+    ))
+}
+
+/// Reads the end of a lease, and its stamp in the next columns. Returns the stored end and the real
+/// one.
+fn lease_ends(row: &Row<'_>, column: usize, now: Now) -> Result<(u64, u64)> {
+    let until_ms = row.get(column)?;
+    let Some(boot) = row.get(column + 1)? else {
+        return Ok((us(until_ms), us(until_ms)));
+    };
+    let clocks = Clocks {
+        boot,
+        ahead_ms: row.get(column + 2)?,
+    };
+    let stamp = Stamp {
+        clocks,
+        lease_ms: row.get(column + 3)?,
+    };
+    Ok((us(until_ms), us(stamp.end_ms(until_ms, now))))
 }
 
 fn entry(row: &Row<'_>) -> Result<QueueEntry> {
@@ -427,8 +632,11 @@ fn entry(row: &Row<'_>) -> Result<QueueEntry> {
 
 /// Reads a time and converts it to microseconds. A lease without an end becomes `u64::MAX`.
 fn time(row: &Row<'_>, column: usize) -> Result<u64> {
-    let ms: i64 = row.get(column)?;
-    Ok(u64::try_from(ms).unwrap_or(0).saturating_mul(1_000))
+    row.get(column).map(us)
+}
+
+fn us(ms: i64) -> u64 {
+    u64::try_from(ms).unwrap_or(0).saturating_mul(1_000)
 }
 
 /// Converts a time to milliseconds, as the file stores it. It is rounded up, so that no lease ends
@@ -501,7 +709,9 @@ mod tests {
             sharing: Sharing::Limited(20),
         };
         let hold = |record: &mut Record| record.holders = (1..=10).map(share).collect();
-        table.update(&conn, b"lock:a", None, hold).unwrap();
+        table
+            .update(&conn, b"lock:a", None, Now::of(0), hold)
+            .unwrap();
         let renewal = Command {
             key: b"lock:a",
             tokens,
@@ -520,9 +730,12 @@ mod tests {
             record.execute(0, &renewal);
         };
         table
-            .update(&conn, b"lock:a", Some(&renewal), renew)
+            .update(&conn, b"lock:a", Some(&renewal), Now::of(0), renew)
             .unwrap();
-        let holders = table.load(&conn, b"lock:a", None).unwrap().holders;
+        let holders = table
+            .load(&conn, b"lock:a", None, Now::of(0))
+            .unwrap()
+            .holders;
         let ends = holders.iter().map(|place| place.until / 1_000_000);
         assert_eq!(ends.sum::<u64>(), 55 - 3 + 5);
         assert_eq!(holders.len(), 10);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use sqlx::mysql::MySqlDatabaseError;
 use sqlx::{Executor, MySqlPool, PgPool, Transaction};
 use tenure::TransactionLockOptions;
+use tenure::mysql::transaction::any::{ReadCommitted, begin_read_committed};
 use tenure::sqlite::{rusqlite, transaction};
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -50,8 +51,21 @@ impl tenure::mysql::transaction::any::Statements for MySql {
     }
 }
 
+async fn begin_postgres(pool: &PgPool) -> sqlx::Result<Postgres> {
+    pool.begin().await.map(Postgres)
+}
+
+async fn begin_mysql(pool: &MySqlPool) -> sqlx::Result<ReadCommitted<MySql>> {
+    let mut connection = pool.acquire().await?;
+    begin_read_committed(async move |set_level| {
+        connection.execute(set_level).await?;
+        Transaction::begin(connection, None).await.map(MySql)
+    })
+    .await
+}
+
 macro_rules! check {
-    ($store:ident, $pool:ty, $db:ident) => {
+    ($store:ident, $pool:ty, $db:ident, $begin:ident, $unwrap:path) => {
         async fn $store(url: String, url_of_sqlx: String) -> Result<(), Failure> {
             use tenure::$store::transaction::any;
 
@@ -61,17 +75,17 @@ macro_rules! check {
             let pool = <$pool>::connect(&url_of_sqlx).await?;
             pool.execute("create table payments (id int)").await?;
 
-            let mut first = $db(pool.begin().await?);
-            let mut second = $db(pool.begin().await?);
+            let mut first = $begin(&pool).await?;
+            let mut second = $begin(&pool).await?;
             any::lock(&mut first, "a").await?;
             let attempt = any::try_lock(&mut second, "a").await;
             assert!(matches!(attempt, Err(tenure::TransactionLockError::Taken)));
             let short = TransactionLockOptions::new().wait(Duration::from_millis(50));
             let attempt = any::lock_with(&mut second, "a", &short).await;
             assert!(matches!(attempt, Err(tenure::TransactionLockError::Taken)));
-            first.0.commit().await?;
+            $unwrap(first).0.commit().await?;
             any::try_lock(&mut second, "a").await?;
-            second.0.commit().await?;
+            $unwrap(second).0.commit().await?;
 
             // The first receipt is no number, so that work fails after its write.
             let mut receipts = Vec::new();
@@ -93,8 +107,8 @@ macro_rules! check {
     };
 }
 
-check!(postgres, PgPool, Postgres);
-check!(mysql, MySqlPool, MySql);
+check!(postgres, PgPool, Postgres, begin_postgres, std::convert::identity);
+check!(mysql, MySqlPool, MySql, begin_mysql, ReadCommitted::into_inner);
 
 async fn sqlite() -> Result<(), Failure> {
     assert!(rusqlite::version().starts_with("3.46."));

@@ -18,11 +18,11 @@ const KEEP: Duration = Duration::from_secs(3_600);
 const TABLES: &str = "tenure_locks, tenure_holders, tenure_queue, tenure_results";
 
 /// Returns all options that the section on backups names for a dump, as a shell would pass them.
-/// Those for MariaDB stand in one row with the name of its program.
+/// Those for MariaDB stand in one line with the name of its program.
 fn options_of_the_page(for_mariadb: bool) -> Vec<&'static str> {
     let section = PAGE.split("\n## ").find(|it| it.starts_with("Backups"));
     let lines = section.unwrap().lines();
-    let lines = lines.filter(|line| line.contains("`mariadb-dump`") == for_mariadb);
+    let lines = lines.filter(|line| line.contains("`mariadb-dump") == for_mariadb);
     let spans = lines.flat_map(|line| line.split('`').skip(1).step_by(2));
     let options = spans.filter_map(|span| match span.split_once(' ') {
         Some(("pg_dump" | "mariadb-dump", options)) => Some(options),
@@ -96,12 +96,17 @@ fn postgresql_has_each_payment_once_and_remembers_jobs_after_a_restore() {
 
 #[test]
 fn mariadb_has_all_orders_and_remembers_jobs_after_a_replay_of_its_binary_log() {
+    replay_binary_log("shop");
+    replay_binary_log("locks");
+}
+
+fn replay_binary_log(database_of_locks: &str) {
     let options = ["--skip-networking", "--log-bin=log", "--server-id=1"].map(String::from);
     let old = mysql::Server::start_with(ServerVersion::MariaDb, options.into());
-    old.sql("create database shop");
+    old.sql("create database shop; create database locks");
     let mut shop = old.session_in("shop");
     shop.sql("create table orders (id int primary key)");
-    let locks = old.connect_by(&old.url_of("root", "shop"));
+    let locks = old.connect_by(&old.url_of("root", database_of_locks));
     let mut take_orders = |orders: Range<u32>| {
         for order in orders {
             run_job(&locks, &format!("job{order}"));
@@ -112,8 +117,8 @@ fn mariadb_has_all_orders_and_remembers_jobs_after_a_replay_of_its_binary_log() 
     // With `--flush-logs`, the second file of the log has exactly what the dump lacks.
     take_orders(0..5);
     let mut dump = old.client_program("mariadb-dump");
-    dump.args(options_of_the_page(true));
-    let dump = output(dump.args(["--master-data=2", "--flush-logs", "--databases", "shop"]));
+    dump.args(["--master-data=2", "--flush-logs"]);
+    let dump = output(dump.args(options_of_the_page(true)));
     take_orders(5..10);
     let mut log = old.client_program("mariadb-binlog");
     let log = output(log.arg(old.folder().join("data/log.000002")));
@@ -125,7 +130,7 @@ fn mariadb_has_all_orders_and_remembers_jobs_after_a_replay_of_its_binary_log() 
     output(new.client_program("mariadb").stdin(script));
 
     assert_eq!(new.sql("select count(*) from shop.orders"), ["10"]);
-    let locks = new.connect_by(&new.url_of("root", "shop"));
+    let locks = new.connect_by(&new.url_of("root", database_of_locks));
     for order in 0..10 {
         assert_eq!(run_job(&locks, &format!("job{order}")), Origin::Stored);
     }

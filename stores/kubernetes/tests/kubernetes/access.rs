@@ -1,13 +1,15 @@
 //! Kubeconfigs and rights.
 
-use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::{fs, thread};
 
 use data_encoding::BASE64;
 use tenure_blocking::{Config, Credentials, open_with};
 use tenure_support::clients::{ENDLESS, LONG, hold, is_refused};
 use tenure_support::servers::kubernetes::Server;
 use tenure_support::wait_until;
-use tenure_support::{Authority, Cut, Proxy, assert_in_time};
+use tenure_support::{Authority, Cut, Folder, Proxy, assert_in_time};
 
 use crate::{
     allow_certificates, connect, leases, namespace, queued, try_connect, url_with_login,
@@ -87,6 +89,32 @@ fn mistakes_fail_at_once_and_name_their_cause() {
     }
     let error = try_connect("kubernetes://a?kubeconfig=/no/such/file").unwrap_err();
     assert!(error.to_string().contains("/no/such/file"), "{error}");
+}
+
+#[test]
+fn no_token_goes_to_a_server_without_tls() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let folder = Folder::new().unwrap();
+    let path = folder.path().join("kubeconfig");
+    let config = format!(
+        "{{current-context: a, contexts: [{{name: a, context: {{cluster: a, user: a}}}}],
+        clusters: [{{name: a, cluster: {{server: 'http://{}'}}}}], users: [{{name: a, user: {{token: hunter2}}}}]}}",
+        listener.local_addr().unwrap()
+    );
+    fs::write(&path, config).unwrap();
+    let url = format!("kubernetes://a?kubeconfig={}", path.display());
+    let client = thread::spawn(move || try_connect(&url)?.try_acquire("job").map(drop));
+
+    let lines = BufReader::new(listener.accept().unwrap().0)
+        .lines()
+        .map(Result::unwrap);
+    let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+    assert!(
+        head.contains("HTTP/1.1") && !head.contains("hunter2"),
+        "{head}"
+    );
+    drop(listener);
+    client.join().unwrap().unwrap_err();
 }
 
 #[test]

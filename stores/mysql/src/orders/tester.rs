@@ -21,7 +21,7 @@ use crate::address::Address;
 use crate::budget::Budget;
 use crate::connection::MySqlConnection;
 use crate::sql::{NOW, value};
-use crate::table::MySqlTable;
+use crate::table::{Guard, MySqlTable};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -294,6 +294,6 @@ fn table<'a>(connection: &'a mut MySqlConnection, clock: &'a ServerClock) -> MyS
         connection,
         clock,
         budget: Budget::new(TIMEOUT),
-        has_deadline: false,
+        guard: Guard::None,
     }
 }

@@ -4,33 +4,121 @@
 //! use tenure::mysql::transaction;
 //!
 //! # async fn pay(pool: &sqlx::MySqlPool) -> Result<(), sqlx::Error> {
-//! let mut transaction = pool.begin().await?;
+//! let mut transaction = transaction::sqlx::begin_read_committed(pool).await?;
 //! transaction::sqlx::lock(&mut transaction, "order:42").await?;
 //! // ... read and write what belongs to the order ...
 //! transaction.commit().await
 //! # }
 //! ```
 
+use std::ops::{Deref, DerefMut};
+
 use ::sqlx::mysql::{MySqlConnection, MySqlDatabaseError, MySqlRow};
-use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlPool, Row as _, Transaction};
+use ::sqlx::pool::PoolConnection;
+use ::sqlx::{
+    AssertSqlSafe, Connection as _, Error, Executor, MySql, MySqlPool, Row as _, Transaction,
+};
 use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
-use super::any;
+use super::any::{self, SET_READ_COMMITTED, Statements};
+use super::kinds;
 use crate::cluster::{Cluster, FIND_CLUSTER};
 use crate::results::Sweep;
 use crate::{echo, warning};
+
+kinds::define!('t, Transaction<'t, MySql>);
+
+/// A transaction that runs in `read committed`. Like that of sqlx, it dereferences to its
+/// connection, so queries take `&mut *transaction`.
+#[derive(Debug)]
+pub struct ReadCommitted<'c>(any::ReadCommitted<Transaction<'c, MySql>>);
+
+impl<'c> ReadCommitted<'c> {
+    /// Returns the transaction of sqlx, for functions that take one.
+    pub fn get_mut(&mut self) -> &mut Transaction<'c, MySql> {
+        &mut self.0
+    }
+
+    /// Commits, which releases the locks.
+    ///
+    /// # Errors
+    /// The error of the statement.
+    pub async fn commit(self) -> Result<(), Error> {
+        self.0.into_inner().commit().await
+    }
+
+    /// Rolls back, which releases the locks.
+    ///
+    /// # Errors
+    /// The error of the statement.
+    pub async fn rollback(self) -> Result<(), Error> {
+        self.0.into_inner().rollback().await
+    }
+}
+
+impl Deref for ReadCommitted<'_> {
+    type Target = MySqlConnection;
+
+    fn deref(&self) -> &MySqlConnection {
+        &self.0
+    }
+}
+
+impl DerefMut for ReadCommitted<'_> {
+    fn deref_mut(&mut self) -> &mut MySqlConnection {
+        &mut self.0
+    }
+}
+
+impl<'c> Statements for ReadCommitted<'c> {
+    kinds::forward_statements!(Transaction<'c, MySql>);
+}
+
+/// Begins a transaction in which names can be locked: see
+/// [`begin_read_committed`](super::begin_read_committed).
+///
+/// # Errors
+/// The error of the pool or of a statement.
+pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'static>, Error> {
+    /// If the call is dropped halfway, the level must not apply to somebody else's transaction.
+    struct Unbegun(Option<PoolConnection<MySql>>);
+
+    impl Drop for Unbegun {
+        fn drop(&mut self) {
+            self.0.iter_mut().for_each(PoolConnection::close_on_drop);
+        }
+    }
+
+    let mut unbegun = Unbegun(None);
+    let connection = unbegun.0.insert(pool.acquire().await?);
+    Executor::execute(&mut **connection, SET_READ_COMMITTED).await?;
+    let connection = unbegun.0.take().expect("it was just put there");
+    let transaction = Transaction::begin(connection, None).await?;
+    Ok(ReadCommitted(any::ReadCommitted(transaction)))
+}
+
+/// Like [`begin_read_committed`], on a connection of your own.
+///
+/// # Errors
+/// The error of a statement, also if a transaction is open already.
+pub async fn begin_read_committed_on(
+    connection: &mut MySqlConnection,
+) -> Result<ReadCommitted<'_>, Error> {
+    Executor::execute(&mut *connection, SET_READ_COMMITTED).await?;
+    Ok(ReadCommitted(any::ReadCommitted(connection.begin().await?)))
+}
 
 /// Locks a name until the transaction ends: see [`lock`](super::lock).
 ///
 /// # Errors
 /// The error of the statement.
 pub async fn lock(
-    transaction: &mut Transaction<'_, MySql>,
+    transaction: &mut ReadCommitted<'_>,
     name: impl AsRef<[u8]>,
 ) -> Result<(), Error> {
-    warn_of_cluster(transaction).await?;
-    any::lock(transaction, name).await
+    warn_of_cluster(&mut transaction.0).await?;
+    any::lock(&mut transaction.0, name).await
 }
 
 /// Locks a name like [`lock`], but does not wait.
@@ -38,11 +126,11 @@ pub async fn lock(
 /// # Errors
 /// [`TransactionLockError::Taken`] if the lock is taken. Otherwise, the error of the statement.
 pub async fn try_lock(
-    transaction: &mut Transaction<'_, MySql>,
+    transaction: &mut ReadCommitted<'_>,
     name: impl AsRef<[u8]>,
 ) -> Result<(), TransactionLockError<Error>> {
-    warn_of_cluster(transaction).await?;
-    any::try_lock(transaction, name).await
+    warn_of_cluster(&mut transaction.0).await?;
+    any::try_lock(&mut transaction.0, name).await
 }
 
 /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
@@ -50,26 +138,31 @@ pub async fn try_lock(
 /// # Errors
 /// See [`lock`].
 pub async fn lock_with(
-    transaction: &mut Transaction<'_, MySql>,
+    transaction: &mut ReadCommitted<'_>,
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
 ) -> Result<HoldTimer, TransactionLockError<Error>> {
-    warn_of_cluster(transaction).await?;
-    any::lock_in_steps(transaction, name.as_ref(), options, any::MAX_WAIT_MS).await
+    warn_of_cluster(&mut transaction.0).await?;
+    any::lock_in_steps(&mut transaction.0, name.as_ref(), options, any::MAX_WAIT_MS).await
 }
 
 /// Runs `work` exactly once, together with this transaction: see [`once`](super::once).
 ///
 /// # Errors
 /// See [`once`](super::once).
-pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
-    transaction: &mut Transaction<'_, MySql>,
+pub fn once<
+    'a,
+    't: 'a,
+    T: Value,
+    E: From<tenure_client::Error> + From<Error>,
+    K: given::Kind + 'a,
+>(
+    transaction: &'a mut impl given::AnyTransaction<'t, Kind = K>,
     name: impl AsRef<[u8]>,
     keep: impl Into<Keep>,
-    work: impl AsyncFnOnce(&mut Transaction<'_, MySql>) -> Result<T, E>,
-) -> Result<Once<T>, E> {
-    warn_of_cluster(transaction).await?;
-    any::once(transaction, name, keep, work).await
+    work: impl AsyncFnOnce(&mut K::Transaction<'_>) -> Result<T, E>,
+) -> impl Future<Output = Result<Once<T>, E>> {
+    given::once::<T, E, K>(transaction.as_given(), name, keep, work)
 }
 
 /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).
@@ -120,7 +213,7 @@ async fn read_checked(
     Err(echo::missing().into())
 }
 
-impl any::Statements for Transaction<'_, MySql> {
+impl Statements for Transaction<'_, MySql> {
     type Error = Error;
     const QUERY_TAKES_SEVERAL: bool = true;
 

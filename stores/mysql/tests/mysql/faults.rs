@@ -134,6 +134,41 @@ fn read_only_server_grants_no_lock() {
     });
 }
 
+/// `read_only` does not stop the writes of an administrator.
+#[test]
+fn read_only_server_gets_no_write_from_an_administrator_who_is_connected() {
+    const CHECKSUMS: &str = "select concat(name, ifnull(until_us, '')) from tenure_locks
+        union all select cast(count(*) as char) from tenure_results";
+    on_both(|server| {
+        let clients = [(); 5].map(|()| server.connect());
+        let once = |locks: &BlockingLocks, name| locks.once(name, LONG, |_| Ok::<_, Error>(()));
+        let hold = |at: usize| {
+            clients[at]
+                .request(format!("held{at}"))
+                .lease(LONG)
+                .acquire()
+                .unwrap()
+        };
+        once(&clients[0], "done").unwrap();
+        let [_first, renewed, released, _fourth, _fifth] = [0, 1, 2, 3, 4].map(hold);
+        let before = server.sql(CHECKSUMS);
+
+        server.sql("set global read_only = 1");
+        assert_contains(
+            &clients[0].try_acquire("a").unwrap_err(),
+            "connect to the primary",
+        );
+        assert!(!released.release().is_ok_and(|it| it.confirmed));
+        clients[3].force_release("held3").unwrap_err();
+        clients[4].forget("done").unwrap_err();
+        renewed.renew_now().unwrap_err();
+        assert_eq!(server.sql(CHECKSUMS), before);
+
+        server.sql("set global read_only = 0");
+        assert_can_lock(&clients[0]);
+    });
+}
+
 #[test]
 fn error_names_a_wrong_password_or_database() {
     on_both(|server| {

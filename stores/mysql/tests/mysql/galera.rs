@@ -202,7 +202,7 @@ fn transaction_locks_warn_once_in_a_cluster() {
     if let Ok(url) = env::var(VARIABLE) {
         return Runtime::new().unwrap().block_on(async {
             let mut conn = Conn::from_url(url).await.unwrap();
-            let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+            let mut open = transaction::begin_read_committed(&mut conn).await.unwrap();
             transaction::lock(&mut open, "a").await.unwrap();
             assert!(transaction::try_lock(&mut open, "b").await.succeeded());
         });

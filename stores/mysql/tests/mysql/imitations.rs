@@ -5,12 +5,11 @@ pub(crate) mod relay;
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use mysql_async::{Conn, Transaction, TxOpts};
-use tenure_blocking::{BlockingLocks, Config, Error, Event, Observer, Risk, open_with};
+use mysql_async::Conn;
+use tenure_blocking::{BlockingLocks, Config, Error, open_with};
 use tenure_client::TransactionLockOptions;
 use tenure_mysql::transaction::{self, any::Statements};
 use tenure_support::servers::mysql::Server;
@@ -159,11 +158,11 @@ fn imitated_proxysql_keeps_transaction_locks_on_the_primary_with_few_round_trips
 
     Runtime::new().unwrap().block_on(async {
         let mut conn = Conn::from_url(&url).await.unwrap();
-        let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+        let mut open = transaction::begin_read_committed(&mut conn).await.unwrap();
         relay.take_messages();
         transaction::lock(&mut open, "a").await.unwrap();
         assert!(transaction::try_lock(&mut open, "b").await.succeeded());
-        let work = async |_: &mut Transaction<'_>| anyhow::Ok(7_u32);
+        let work = async |_: &mut transaction::ReadCommitted<'_>| anyhow::Ok(7_u32);
         transaction::once(&mut open, "c", LONG, work).await.unwrap();
 
         // The application's own SQL goes to the server as it is.
@@ -200,10 +199,12 @@ fn imitated_tidb_grants_no_transaction_lock_beside_its_holder() {
     Runtime::new().unwrap().block_on(async {
         let mut ours = Conn::from_url(&url).await.unwrap();
         let mut theirs = Conn::from_url(&url).await.unwrap();
-        let mut holder = ours.start_transaction(TxOpts::default()).await.unwrap();
+        let mut holder = transaction::begin_read_committed(&mut ours).await.unwrap();
         transaction::lock(&mut holder, "a").await.unwrap();
 
-        let mut rival = theirs.start_transaction(TxOpts::default()).await.unwrap();
+        let mut rival = transaction::begin_read_committed(&mut theirs)
+            .await
+            .unwrap();
         let tried = transaction::try_lock(&mut rival, "a").await.map(drop);
         let options = TransactionLockOptions::new();
         let waited = transaction::lock_with(&mut rival, "a", &options).await;
@@ -214,31 +215,20 @@ fn imitated_tidb_grants_no_transaction_lock_beside_its_holder() {
     });
 }
 
-#[derive(Default)]
-struct Risks(Mutex<Vec<Risk>>);
-
-impl Observer for Risks {
-    fn event(&self, event: &Event<'_>) {
-        if let Event::Risk(risk) = event {
-            self.0.lock().unwrap().push(Risk::clone(risk));
-        }
-    }
-}
-
 #[test]
-fn imitated_tidb_gets_a_warning_and_still_runs_a_short_job() {
-    let (_server, address) = start_mariadb(1);
+fn imitated_tidb_is_refused_before_a_table_is_created() {
+    let (server, address) = start_mariadb(1);
     let run_short_job = |rule| {
         let relay = Relay::start(address, address, rule);
-        let risks = Arc::new(Risks::default());
-        let config = config(&relay).observe(Arc::<Risks>::clone(&risks));
-        let locks = open_with(&config, tenure_mysql::open).unwrap();
-        assert_in_time!(locks.acquire("a").unwrap().release().unwrap().confirmed);
-        locks.close();
-        let risks = risks.0.lock().unwrap();
-        Vec::from_iter(risks.iter().map(Risk::to_string))
+        let locks = open_with(&config(&relay), tenure_mysql::open)?;
+        locks.try_acquire("a")?.release().unwrap();
+        Ok::<_, Error>(())
     };
-    assert!(run_short_job(maxscale).is_empty());
-    let warnings = run_short_job(tidb);
-    assert!(matches!(&warnings[..], [warning] if warning.contains("TiDB")));
+    let error = run_short_job(tidb).unwrap_err();
+    assert!(
+        !error.is_retryable() && error.to_string().contains("TiDB"),
+        "{error}"
+    );
+    assert!(server.sql("show tables").is_empty());
+    run_short_job(maxscale).unwrap();
 }

@@ -45,12 +45,21 @@ fn begin<const SEVERAL: bool>(server: &Server) -> Db<SEVERAL> {
     Db(connection)
 }
 
+fn begin_for_locks<const SEVERAL: bool>(server: &Server) -> any::ReadCommitted<Db<SEVERAL>> {
+    let begun = any::begin_read_committed(async |set_level| {
+        let mut connection = Conn::new(server.url().as_str())?;
+        connection.query_drop(set_level)?;
+        connection.query_drop("begin").map(|()| Db(connection))
+    });
+    run(begun).unwrap()
+}
+
 /// The driver blocks, so no future is ever pending.
 fn run<T>(future: impl Future<Output = T>) -> T {
     future.now_or_never().unwrap()
 }
 
-fn gets_lock(db: &mut impl any::Statements<Error = mysql::Error>) -> bool {
+fn gets_lock(db: &mut any::ReadCommitted<impl any::Statements<Error = mysql::Error>>) -> bool {
     let options = TransactionLockOptions::new().wait(Duration::from_millis(300));
     let attempt = run(any::lock_with(db, "order:42", &options));
     attempt.succeeded()
@@ -60,13 +69,13 @@ fn gets_lock(db: &mut impl any::Statements<Error = mysql::Error>) -> bool {
 fn wait_for_a_taken_lock_ends_without_it() {
     on_shared(|server| {
         server.sql(tenure_mysql::CREATE_TABLES);
-        let mut holder = begin::<false>(server);
+        let mut holder = begin_for_locks::<false>(server);
         run(any::lock(&mut holder, "order:42")).unwrap();
 
-        let mut waiter = begin::<false>(server);
+        let mut waiter = begin_for_locks::<false>(server);
         assert!(!gets_lock(&mut waiter));
         // This adapter promises more than its driver does.
-        assert!(!gets_lock(&mut begin::<true>(server)));
+        assert!(!gets_lock(&mut begin_for_locks::<true>(server)));
 
         holder.0.query_drop("commit").unwrap();
         assert!(gets_lock(&mut waiter));
@@ -77,7 +86,7 @@ fn wait_for_a_taken_lock_ends_without_it() {
 fn no_lock_is_granted_outside_a_transaction() {
     on_shared(|server| {
         server.sql(tenure_mysql::CREATE_TABLES);
-        let mut db = begin::<false>(server);
+        let mut db = begin_for_locks::<false>(server);
         db.0.query_drop("commit").unwrap();
         run(any::lock(&mut db, "a")).unwrap_err();
         run(any::try_lock(&mut db, "a")).unwrap_err();
@@ -140,9 +149,11 @@ fn wrapper_without_error_codes_waits_for_hours_in_one_statement() {
     on_shared(|server| {
         server.sql(tenure_mysql::CREATE_TABLES);
         let limit = limit_of_wait(server, || {
-            let mut db = begin::<false>(server);
+            let mut db = begin_for_locks::<false>(server);
+            let lent = Lent(&mut db);
+            let lent = any::begin_read_committed(async move |_| Ok::<_, mysql::Error>(lent));
             let options = TransactionLockOptions::new();
-            let attempt = run(any::lock_with(&mut Lent(&mut db), "a", &options));
+            let attempt = run(any::lock_with(&mut run(lent).unwrap(), "a", &options));
             assert!(attempt.succeeded());
         });
         assert_eq!(limit, 9 * 3_600_000);

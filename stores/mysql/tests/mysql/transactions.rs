@@ -36,9 +36,11 @@ fn lock_is_released_when_its_transaction_ends() {
         Runtime::new().unwrap().block_on(async {
             let (mut ours, mut theirs) = (connect(server).await, connect(server).await);
             for commits in [true, false] {
-                let mut first = ours.start_transaction(TxOpts::default()).await.unwrap();
+                let mut first = transaction::begin_read_committed(&mut ours).await.unwrap();
                 transaction::lock(&mut first, "a").await.unwrap();
-                let mut second = theirs.start_transaction(TxOpts::default()).await.unwrap();
+                let mut second = transaction::begin_read_committed(&mut theirs)
+                    .await
+                    .unwrap();
                 let begun = Instant::now();
                 assert!(!transaction::try_lock(&mut second, "a").await.succeeded());
                 assert_in_time!(begun.elapsed() < Duration::from_secs(20));
@@ -67,6 +69,51 @@ fn lock_is_released_when_its_transaction_ends() {
     });
 }
 
+/// Four tasks read another table first. Two more lock first, in `repeatable read`, with the
+/// statement of 0.1.11.
+#[test]
+fn increments_after_an_earlier_read_are_all_kept() {
+    const READ: &str = "select value from total";
+    on_shared(|server| {
+        prepare(server);
+        server.sql("create table total (value int); insert into total values (0)");
+        server.sql("create table settings (step int); insert into settings values (1)");
+        let increment = async |open: &mut Transaction<'_>, step: u32| {
+            let total: u32 = open.query_first(READ).await.unwrap().unwrap();
+            let write = format!("update total set value = {}", total + step);
+            open.query_drop(write).await.unwrap();
+        };
+        let new = async || {
+            let mut conn = connect(server).await;
+            for _ in 0..100 {
+                let mut open = transaction::begin_read_committed(&mut conn).await.unwrap();
+                let step = open.query_first("select step from settings").await.unwrap();
+                transaction::lock(&mut open, "total").await.unwrap();
+                increment(&mut open, step.unwrap()).await;
+                open.commit().await.unwrap();
+            }
+        };
+        let old = async || {
+            let mut conn = connect(server).await;
+            // The slot of the name `total`.
+            let lock = "select slot from tenure_transactions where slot = 8977 for update";
+            for _ in 0..50 {
+                let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+                open.query_drop(lock).await.unwrap();
+                increment(&mut open, 1_000).await;
+                open.commit().await.unwrap();
+            }
+        };
+        Runtime::new()
+            .unwrap()
+            .block_on(async { tokio::join!(new(), new(), new(), new(), old(), old()) });
+        assert_eq!(
+            server.sql("select cast(value as char) from total"),
+            ["100400"]
+        );
+    });
+}
+
 /// Eight clients lock and unlock a few names. Half of the transactions are rolled back.
 #[test]
 fn concurrent_transactions_do_not_deadlock() {
@@ -82,7 +129,7 @@ fn concurrent_transactions_do_not_deadlock() {
             while Instant::now() < until {
                 round += 1;
                 let name = round % NAMES;
-                let mut own = conn.start_transaction(TxOpts::default()).await.unwrap();
+                let mut own = transaction::begin_read_committed(&mut conn).await.unwrap();
                 let is_locked = match round % 4 {
                     0 => transaction::try_lock(&mut own, format!("{name}"))
                         .await
@@ -137,9 +184,13 @@ fn sqlx_transactions_use_the_same_locks() {
             let mut ours = MySqlConnection::connect(&server.url()).await.unwrap();
             let mut theirs = MySqlConnection::connect(&server.url()).await.unwrap();
             let mut other = connect(server).await;
-            let mut first = ours.begin().await.unwrap();
-            let mut second = theirs.begin().await.unwrap();
-            let mut third = other.start_transaction(TxOpts::default()).await.unwrap();
+            let mut first = transaction::sqlx::begin_read_committed_on(&mut ours)
+                .await
+                .unwrap();
+            let mut second = transaction::sqlx::begin_read_committed_on(&mut theirs)
+                .await
+                .unwrap();
+            let mut third = transaction::begin_read_committed(&mut other).await.unwrap();
             transaction::sqlx::lock(&mut first, "a").await.unwrap();
             assert!(
                 !transaction::sqlx::try_lock(&mut second, "a")
@@ -168,7 +219,7 @@ fn transaction_that_the_server_has_rolled_back_gets_no_lock() {
         let runtime = Runtime::new().unwrap();
         let mut conn = runtime.block_on(connect(server));
         let test = runtime.spawn(async move {
-            let mut ended = conn.start_transaction(TxOpts::default()).await.unwrap();
+            let mut ended = transaction::begin_read_committed(&mut conn).await.unwrap();
             ended.query_drop("rollback").await.unwrap();
             assert!(transaction::lock(&mut ended, "a").await.is_err());
             assert!(transaction::try_lock(&mut ended, "a").await.is_err());
@@ -179,10 +230,13 @@ fn transaction_that_the_server_has_rolled_back_gets_no_lock() {
 
 /// Compiles only if the futures can be spawned.
 #[cfg(feature = "sqlx")]
-fn _sqlx_futures_are_send(mut transaction: sqlx::Transaction<'static, sqlx::MySql>) {
+fn _sqlx_futures_are_send(pool: sqlx::MySqlPool) {
     tokio::spawn(async move {
+        let mut transaction = transaction::sqlx::begin_read_committed(&pool).await?;
+        let work = async |_: &mut transaction::sqlx::ReadCommitted<'_>| Ok::<_, Failure>(());
+        transaction::sqlx::once(&mut transaction, "c", DAY, work).await?;
         transaction::sqlx::lock(&mut transaction, "a").await?;
-        transaction::sqlx::try_lock(&mut transaction, "b").await
+        Ok::<_, Failure>(transaction::sqlx::try_lock(&mut transaction, "b").await?)
     });
 }
 
@@ -352,8 +406,10 @@ fn timeout_keeps_the_transaction_with_its_locks() {
         prepare(server);
         Runtime::new().unwrap().block_on(async {
             let (mut ours, mut theirs) = (connect(server).await, connect(server).await);
-            let mut first = ours.start_transaction(TxOpts::default()).await.unwrap();
-            let mut second = theirs.start_transaction(TxOpts::default()).await.unwrap();
+            let mut first = transaction::begin_read_committed(&mut ours).await.unwrap();
+            let mut second = transaction::begin_read_committed(&mut theirs)
+                .await
+                .unwrap();
             transaction::lock(&mut first, "a").await.unwrap();
             transaction::lock(&mut second, "kept").await.unwrap();
             let begun = Instant::now();
@@ -409,7 +465,7 @@ fn one_statement_waits_for_at_most_50_seconds_with_both_drivers() {
         let runtime = Runtime::new().unwrap();
         let with_mysql_async = async {
             let mut conn = connect(server).await;
-            let mut waiter = conn.start_transaction(TxOpts::default()).await.unwrap();
+            let mut waiter = transaction::begin_read_committed(&mut conn).await.unwrap();
             let attempt = transaction::lock_with(&mut waiter, "a", &options).await;
             assert!(attempt.succeeded());
         };
@@ -418,7 +474,9 @@ fn one_statement_waits_for_at_most_50_seconds_with_both_drivers() {
 
         let with_sqlx = async {
             let mut conn = MySqlConnection::connect(&server.url()).await.unwrap();
-            let mut waiter = conn.begin().await.unwrap();
+            let mut waiter = transaction::sqlx::begin_read_committed_on(&mut conn)
+                .await
+                .unwrap();
             let attempt = transaction::sqlx::lock_with(&mut waiter, "a", &options).await;
             assert!(attempt.succeeded());
         };
@@ -469,15 +527,19 @@ fn timeouts_work_in_a_spawned_task_with_both_drivers() {
         let mut theirs = runtime.block_on(connect(server));
         let options = TransactionLockOptions::new().wait(Duration::from_millis(100));
         let task = runtime.spawn(async move {
-            let mut theirs = theirs.start_transaction(TxOpts::default()).await.unwrap();
+            let mut theirs = transaction::begin_read_committed(&mut theirs)
+                .await
+                .unwrap();
             let _row = transaction::lock_with(&mut theirs, "sqlx:taken", &options)
                 .await
                 .unwrap();
-            let _named = named_lock::lock_with(&mut theirs, "sqlx:taken", &options)
+            let _named = named_lock::lock_with(&mut *theirs, "sqlx:taken", &options)
                 .await
                 .unwrap();
             let mut ours = MySqlConnection::connect(&url).await.unwrap();
-            let mut ours = ours.begin().await.unwrap();
+            let mut ours = transaction::sqlx::begin_read_committed_on(&mut ours)
+                .await
+                .unwrap();
             for (name, is_free) in [("sqlx:taken", false), ("sqlx:free", true)] {
                 let row = transaction::sqlx::lock_with(&mut ours, name, &options).await;
                 assert_eq!(row.succeeded(), is_free);

@@ -78,7 +78,7 @@ fn deadlock_in_the_wait_for_a_lock_keeps_its_code() {
         Runtime::new().unwrap().block_on(async {
             let cross = async |own: &str, other: &str, barrier: &Barrier| {
                 let mut conn = Conn::from_url(server.url()).await.unwrap();
-                let mut open = conn.start_transaction(TxOpts::default()).await.unwrap();
+                let mut open = transaction::begin_read_committed(&mut conn).await.unwrap();
                 transaction::lock(&mut open, own).await.unwrap();
                 barrier.wait().await;
                 let error = transaction::lock(&mut open, other).await.err();

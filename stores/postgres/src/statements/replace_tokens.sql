@@ -74,12 +74,10 @@ select
   STATE,
   matches and has_written as is_replaced,
   new_fence,
-  -- A release notifies waiting clients. Any other change makes the commit wait for the disk.
-  case when matches and has_written then
-    case
-      when releases then pg_notify('tenure_released', encode(asked_key, 'hex'))::text
-      else DURABLE
-    end
-  end
+  -- A release notifies waiting clients. A new token makes the commit wait for the disk.
+  case when matches and has_written and releases then
+    pg_notify('tenure_released', encode(asked_key, 'hex'))::text
+  end,
+  case when matches and has_written and new_token is not null then DURABLE end
 from clock, (select count(*) > 0 as has_written from written) outcome, request
 order by ordinal

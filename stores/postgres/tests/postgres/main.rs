@@ -2,6 +2,7 @@
 
 mod batches;
 #[cfg(feature = "tls")]
+mod crashes;
 mod driver_errors;
 mod faults;
 mod hosts;

@@ -140,3 +140,25 @@ fn table_for_results_is_added_with_the_schema_and_the_owner_of_the_locks() {
     let owned = "select count(*) from pg_tables where tablename = 'tenure_results' and tableowner = 'pg_monitor'";
     assert_eq!(session.number(owned), 1);
 }
+
+/// Supabase has these default privileges.
+#[test]
+fn new_tables_give_no_rights_to_the_roles_of_a_web_api() {
+    let server = Server::start(&[]);
+    server
+        .database()
+        .session()
+        .run("create role anon; create role authenticated; create role app");
+    for is_created_by_client in [true, false] {
+        let database = server.database();
+        let admin = database.session();
+        admin.run("alter default privileges in schema public grant all on tables to anon, authenticated, app");
+        match is_created_by_client {
+            true => drop(database.connect().acquire("a").unwrap()),
+            false => drop(admin.run(tenure_postgres::CREATE_TABLES)),
+        }
+        let rights = "select concat(role, ' ', count(*)) from pg_tables, unnest(array['anon', 'authenticated', 'app']) role
+            where tablename like 'tenure%' and has_table_privilege(role, tablename, 'select, insert, update, delete') group by role";
+        assert_eq!(admin.run(rights), ["app 4"]);
+    }
+}

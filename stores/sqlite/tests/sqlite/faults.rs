@@ -58,7 +58,7 @@ fn assert_is_gone(check: Result<(), Error>) {
 
 #[test]
 fn rule_s10_error_for_an_unusable_path_says_what_to_do() {
-    let (folder, path) = folder();
+    let (folder, _) = folder();
     let path_of = |name: &str| folder.path().join(name);
     fs::write(
         path_of("text"),
@@ -67,14 +67,9 @@ fn rule_s10_error_for_an_unusable_path_says_what_to_do() {
     .unwrap();
     let other = Connection::open(path_of("other")).unwrap();
     other.execute_batch("create table theirs (a)").unwrap();
-    close(connect(&path).unwrap(), &path);
-    fs::copy(&path, path_of("newer")).unwrap();
-    let newer = Connection::open(path_of("newer")).unwrap();
-    newer.execute_batch("pragma user_version = 99").unwrap();
     for (name, expected) in [
         ("text", "not an SQLite database"),
         ("other", "the database of another program"),
-        ("newer", "a newer version of Tenure"),
         ("not/there/locks.db", "create its directory"),
         (".", "the file cannot be opened"),
     ] {
@@ -87,6 +82,19 @@ fn rule_s10_error_for_an_unusable_path_says_what_to_do() {
     let tables = "select count(*) from sqlite_schema";
     let count: i64 = other.query_row(tables, [], |row| row.get(0)).unwrap();
     assert_eq!(count, 1);
+}
+
+#[test]
+fn user_version_belongs_to_the_application() {
+    let (_folder, path) = folder();
+    close(connect(&path).unwrap(), &path);
+    let application = Connection::open(&path).unwrap();
+    let version = || application.pragma_query_value(None, "user_version", |row| row.get(0));
+    assert_eq!(version(), Ok(0));
+
+    application.pragma_update(None, "user_version", 2).unwrap();
+    assert!(connect(&path).unwrap().try_acquire("a").succeeded());
+    assert_eq!(version(), Ok(2));
 }
 
 #[cfg(unix)]

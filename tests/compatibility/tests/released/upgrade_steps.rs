@@ -25,6 +25,17 @@ pub(crate) const EDITS: &[Edit] = &[
         old: ".map(execute)",
         new: ".map(execute).map(tenure::engine::Progress::Done)",
     },
+    // A transaction lock on MySQL needs `read committed`.
+    Edit {
+        files: &["stores/mysql/src/transaction.rs"],
+        old: "conn.start_transaction(TxOpts::default())",
+        new: "transaction::begin_read_committed(conn)",
+    },
+    Edit {
+        files: &["stores/mysql/src/transaction/sqlx.rs"],
+        old: "pool.begin()",
+        new: "transaction::sqlx::begin_read_committed(pool)",
+    },
     // A taken lock is `Error::Taken`.
     Edit {
         files: &[

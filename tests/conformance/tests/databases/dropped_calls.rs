@@ -242,9 +242,9 @@ const MYSQL_TIMEOUT: &str = "set innodb_lock_wait_timeout = 1";
 const POSTGRES_TIMEOUT: &str = "set lock_timeout = '1s'";
 
 mod with_mysql_async {
+    use mysql_async::Conn as Connection;
     use mysql_async::prelude::Queryable as _;
-    use mysql_async::{Conn as Connection, Transaction, TxOpts};
-    use tenure_mysql::transaction as calls;
+    use tenure_mysql::transaction::{self as calls, ReadCommitted as Transaction};
 
     use super::*;
 
@@ -258,7 +258,7 @@ mod with_mysql_async {
     }
 
     async fn begin(connection: &mut Connection) -> Result<Transaction<'_>, Failure> {
-        Ok(connection.start_transaction(TxOpts::default()).await?)
+        Ok(calls::begin_read_committed(connection).await?)
     }
 
     async fn run(open: &mut Transaction<'_>, sql: &'static str) -> Result<(), Failure> {
@@ -315,7 +315,7 @@ mod with_sqlx_on_mysql {
 
     use super::*;
 
-    type Transaction<'a> = sqlx::Transaction<'a, sqlx::MySql>;
+    type Transaction<'a> = calls::ReadCommitted<'a>;
 
     async fn connect(url: &str, is_impatient: bool) -> Connection {
         let url = format!("{url}?ssl-mode=disabled");
@@ -327,7 +327,7 @@ mod with_sqlx_on_mysql {
     }
 
     async fn begin(connection: &mut Connection) -> Result<Transaction<'_>, Failure> {
-        Ok(connection.begin().await?)
+        Ok(calls::begin_read_committed_on(connection).await?)
     }
 
     async fn run(open: &mut Transaction<'_>, sql: &'static str) -> Result<(), Failure> {
