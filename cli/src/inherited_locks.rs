@@ -2,8 +2,10 @@
 //! `tenure run` lists its locks in an environment variable, which the inner process inherits.
 
 use std::env;
+use std::hash::Hasher as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use fnv::FnvHasher;
 use tenure::Inspection;
 use tenure::blocking::BlockingLock;
 
@@ -92,6 +94,13 @@ pub(crate) fn held_locks_env_value<'a>(
     entries.join(" ").trim().to_owned()
 }
 
+/// Returns how many more locks fit into `TENURE_HELD`. Linux allows 128 KiB for one variable.
+pub(crate) fn max_new_locks(limit: u32) -> usize {
+    let entry = format!(" {0} {0}/{limit}", fingerprint(b"", ""));
+    let used = format!("{LOCK_LIST_VARIABLE}={}\0", inherited_lock_list());
+    (128 * 1024_usize).saturating_sub(used.len()) / entry.len()
+}
+
 fn inherited_lock_list() -> String {
     env::var(LOCK_LIST_VARIABLE).unwrap_or_default()
 }
@@ -108,13 +117,10 @@ fn token_without_secret(token: &str) -> Option<&str> {
 
 /// Hashes the name of a lock and the public part of its token.
 fn fingerprint(name: &[u8], public_part: &str) -> String {
-    let bytes = public_part.bytes().chain([0]).chain(name.iter().copied());
-    // Use FNV-1a instead of the hasher of the standard library, because all versions of `tenure`
-    // must compute the same hash.
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-    });
-    format!("{hash:016x}")
+    // All versions of `tenure` must compute the same hash, which the standard library does not promise.
+    let mut hasher = FnvHasher::default();
+    hasher.write(&[public_part.as_bytes(), &[0], name].concat());
+    format!("{:016x}", hasher.finish())
 }
 
 #[cfg(test)]

@@ -1,14 +1,16 @@
 //! Writes messages and events, and formats times, durations and JSON.
 
-use std::fmt::Write as _;
 use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use nix::sys::signal::{SigSet, Signal};
+use serde_json::Value;
+use tenure_client::internal::timestamp;
 
 use crate::interrupt::with_signals_blocked;
+use crate::print::json_line;
 
 /// Writes lines on a separate thread, so that a slow reader does not block the caller.
 #[derive(Clone)]
@@ -24,8 +26,8 @@ enum WriterCommand {
     ReportResult(Sender<Result<(), io::Error>>),
 }
 
-/// One JSON object on one line.
-pub(crate) struct JsonObject(String);
+/// One JSON object on one line. Unlike a `Value`, it keeps the order of its fields.
+pub(crate) struct JsonObject(Vec<String>);
 
 /// Displays a time in the format of RFC 3339, in UTC. `{:#}` includes milliseconds.
 pub(crate) struct Timestamp(pub(crate) SystemTime);
@@ -117,90 +119,24 @@ fn drain(out: &mut impl Write, bytes: &mut Vec<u8>) -> io::Result<()> {
 
 impl JsonObject {
     pub(crate) fn new() -> JsonObject {
-        JsonObject("{".to_owned())
+        JsonObject(Vec::new())
     }
 
-    pub(crate) fn text(mut self, key: &str, value: &str) -> JsonObject {
-        self.write_key(key);
-        self.write_quoted(value);
-        self
-    }
-
-    pub(crate) fn number(mut self, key: &str, value: impl Into<u64>) -> JsonObject {
-        self.write_key(key);
-        self.0 += &value.into().to_string();
-        self
-    }
-
-    pub(crate) fn boolean(mut self, key: &str, value: bool) -> JsonObject {
-        self.write_key(key);
-        self.0 += if value { "true" } else { "false" };
-        self
-    }
-
-    pub(crate) fn finish(mut self) -> String {
-        self.0.push('}');
+    pub(crate) fn with(mut self, key: &str, value: impl Into<Value>) -> JsonObject {
         self.0
+            .push(format!("{}:{}", Value::from(key), json_line(&value.into())));
+        self
     }
 
-    fn write_key(&mut self, key: &str) {
-        if self.0.len() > 1 {
-            self.0.push(',');
-        }
-        self.write_quoted(key);
-        self.0.push(':');
-    }
-
-    fn write_quoted(&mut self, text: &str) {
-        self.0.push('"');
-        for c in text.chars() {
-            match c {
-                '"' | '\\' => self.0.extend(['\\', c]),
-                c if c.is_control() => {
-                    // All control characters are below U+0100, so an escape sequence with four
-                    // digits is enough.
-                    let _ = write!(self.0, "\\u{:04x}", u32::from(c));
-                }
-                c => self.0.push(c),
-            }
-        }
-        self.0.push('"');
+    pub(crate) fn finish(self) -> String {
+        format!("{{{}}}", self.0.join(","))
     }
 }
 
 impl std::fmt::Display for Timestamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let since_epoch = self.0.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let secs = since_epoch.as_secs();
-        let days = secs / 86_400 + 719_468;
-        let secs = secs % 86_400;
-        // In this calculation, a year begins in March, so that a leap day is the last day of the
-        // year. An `era` is a period of 400 years.
-        let era = days / 146_097;
-        let day_of_era = days % 146_097;
-        let year =
-            (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
-        let month = (5 * day_of_year + 2) / 153;
-        let day_of_month = day_of_year - (153 * month + 2) / 5 + 1;
-        let (month, extra_year) = if month < 10 {
-            (month + 3, 0)
-        } else {
-            (month - 9, 1)
-        };
-        write!(
-            f,
-            "{:04}-{month:02}-{day_of_month:02}T{:02}:{:02}:{:02}",
-            year + era * 400 + extra_year,
-            secs / 3_600,
-            secs / 60 % 60,
-            secs % 60
-        )?;
-        if f.alternate() {
-            write!(f, ".{:03}Z", since_epoch.subsec_millis())
-        } else {
-            f.write_str("Z")
-        }
+        let digits = if f.alternate() { 3 } else { 0 };
+        write!(f, "{:.digits$}", timestamp(self.0))
     }
 }
 
@@ -218,6 +154,8 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use super::*;
 
     #[test]
@@ -237,9 +175,9 @@ mod tests {
     #[test]
     fn json_object_is_written_on_one_line() {
         let line = JsonObject::new()
-            .text("name", "a\"b\\c\nd\u{7f}é")
-            .number("n", 7_u8)
-            .boolean("stale", true)
+            .with("name", "a\"b\\c\nd\u{7f}é")
+            .with("n", 7_u8)
+            .with("stale", true)
             .finish();
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["name"], "a\"b\\c\nd\u{7f}é");

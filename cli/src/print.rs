@@ -4,6 +4,7 @@ use std::env;
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, IsTerminal as _, Write as _};
 
+use anstyle::AnsiColor;
 use clap::ValueEnum;
 use serde_json::Value;
 use signal_hook::consts::SIGPIPE;
@@ -110,7 +111,7 @@ pub(crate) fn print_json(value: &Value) -> Result<(), ExitError> {
 
 /// Formats a value as one line of JSON. Escapes control characters, because they could change the
 /// settings of a terminal.
-fn json_line(value: &Value) -> String {
+pub(crate) fn json_line(value: &Value) -> String {
     let mut line = String::new();
     for c in value.to_string().chars() {
         if c.is_control() {
@@ -140,19 +141,16 @@ impl ColorArgs {
 impl Style {
     /// Returns the text in this style, or unchanged if `colored` is false.
     pub(crate) fn paint(self, text: &str, colored: bool) -> String {
-        let style_code = match self {
-            Style::Plain => return text.to_owned(),
-            Style::Bold => 1,
-            Style::Faint => 2,
-            Style::Good => 32,
-            Style::Warning => 33,
-            Style::Bad => 31,
+        let style = match self {
+            _ if !colored => anstyle::Style::new(),
+            Style::Plain => anstyle::Style::new(),
+            Style::Bold => anstyle::Style::new().bold(),
+            Style::Faint => anstyle::Style::new().dimmed(),
+            Style::Good => AnsiColor::Green.on_default(),
+            Style::Warning => AnsiColor::Yellow.on_default(),
+            Style::Bad => AnsiColor::Red.on_default(),
         };
-        if colored {
-            format!("\x1b[{style_code}m{text}\x1b[0m")
-        } else {
-            text.to_owned()
-        }
+        format!("{style}{text}{style:#}")
     }
 }
 

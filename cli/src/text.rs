@@ -1,32 +1,8 @@
 //! Makes names and labels readable and safe to print, and measures their width on a terminal.
 
+use percent_encoding::percent_decode_str;
+pub(crate) use tenure_client::internal::{escape_unprintable, shown_path};
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
-
-/// Converts bytes into one line that is safe to print on a terminal. Escapes control characters,
-/// invalid UTF-8 and Unicode direction marks.
-pub(crate) fn escape_unprintable(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            if is_printable(c) {
-                text.push(c);
-            } else {
-                text.extend(c.escape_debug());
-            }
-        }
-        text += &chunk.invalid().escape_ascii().to_string();
-    }
-    text
-}
-
-/// Returns whether a character can be printed without escaping. A character is printable if
-/// `escape_debug` does not change it. Quotes and backslashes are also printable, although
-/// `escape_debug` escapes them.
-fn is_printable(c: char) -> bool {
-    // Put an `a` before `c`, because `escape_debug` would escape a combining character at the start
-    // of a string.
-    matches!(c, '"' | '\'' | '\\') || format!("a{c}").escape_debug().count() == 2
-}
 
 /// Returns the label of a holder as readable text. `escaped` is the percent-encoded label from the
 /// library.
@@ -45,21 +21,7 @@ pub(crate) fn unescaped_label(escaped: &str) -> String {
 
 /// Decodes an escaped label, in which `%` and two hexadecimal digits stand for one byte.
 fn unescape(escaped: &str) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    let mut remaining = escaped.as_bytes();
-    while let Some((first, after_first)) = remaining.split_first() {
-        let digits = after_first
-            .get(..2)
-            .and_then(|digits| str::from_utf8(digits).ok());
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        let (byte, after_byte) = match (first, byte) {
-            (b'%', Some(byte)) => (byte, &after_first[2..]),
-            _ => (*first, after_first),
-        };
-        bytes.push(byte);
-        remaining = after_byte;
-    }
-    bytes
+    percent_decode_str(escaped).collect()
 }
 
 /// Adds spaces to a table cell until it is `width` columns wide.

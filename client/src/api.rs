@@ -19,5 +19,6 @@ pub(crate) mod lead;
 pub(crate) mod queries;
 mod request_options;
 pub(crate) mod transaction;
+pub(crate) mod waiting_room;
 pub(crate) mod work_poller;
 pub(crate) mod work_scope;

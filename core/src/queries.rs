@@ -516,6 +516,22 @@ impl Queries {
         self.schedule(id);
     }
 
+    /// Only an earlier query extends a deadline, so every read ends.
+    pub(crate) fn extend_later_reads(&mut self, now: Tick, answered: QueryId) {
+        // Renewing the deadlines of a burst after each of its batches would take quadratic time.
+        let is_due = |(at, _): &&(Tick, QueryId)| *at < now + self.timeout * 3 / 4;
+        for (at, id) in Vec::from_iter(self.deadlines.iter().take_while(is_due).copied()) {
+            let pending = self.pending.get_mut(&id).expect("a deadline has its query");
+            if id > answered
+                && matches!(&pending.step, QueryStep::StoredResult(it) if it.change.is_none())
+            {
+                pending.deadline = now + self.timeout;
+                self.deadlines.remove(&(at, id));
+                self.deadlines.insert((pending.deadline, id));
+            }
+        }
+    }
+
     /// Ends a query with an error, and does not retry it.
     pub fn finish_with_error(&mut self, id: QueryId, failure: Failure, text: impl Into<ErrorText>) {
         self.finish(id, Err(ErrorReport::new(failure, text.into())));

@@ -1,11 +1,12 @@
 //! Responses to requests that a layer refuses or cancels.
 
-use std::fmt::{self, Write};
+use std::fmt::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
+use serde_json::Value;
 use tenure_client::Error;
 
 /// Why a request was refused.
@@ -113,9 +114,9 @@ impl Rejection {
             self.reason,
             self.reason.title(),
             self.status.as_u16(),
-            JsonString(&self.detail),
+            Value::from(&*self.detail),
             self.reason.code(),
-            JsonString(self.lock),
+            Value::from(self.lock),
         );
         if let Some(remaining) = self.lease_remaining {
             let _ = write!(json, ",\"lease_remaining_ms\":{}", remaining.as_millis());
@@ -229,22 +230,5 @@ impl RejectionReason {
                  new key."
             }
         }
-    }
-}
-
-/// Displays a text as a JSON string.
-struct JsonString<'a>(&'a str);
-
-impl fmt::Display for JsonString<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_char('"')?;
-        for char in self.0.chars() {
-            match char {
-                '"' | '\\' => write!(f, "\\{char}")?,
-                '\0'..' ' => write!(f, "\\u{:04x}", u32::from(char))?,
-                _ => f.write_char(char)?,
-            }
-        }
-        f.write_char('"')
     }
 }

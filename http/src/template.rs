@@ -6,6 +6,7 @@ use std::sync::{Arc, Once};
 
 use http::HeaderName;
 use http::request::Parts;
+use percent_encoding::percent_decode_str;
 use tenure_client::MAX_NAME_LENGTH;
 use tenure_client::internal::Escaped;
 
@@ -293,21 +294,10 @@ fn query_value(parts: &Parts, name: &str) -> Result<String, ValueError> {
 /// Decodes a key or value of a query. Returns `None` if an escape is malformed or the result is not
 /// UTF-8.
 fn decode(text: &str) -> Option<String> {
-    let mut decoded = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'+' => b' ',
-            b'%' => hex_digit(bytes.next()?)? << 4 | hex_digit(bytes.next()?)?,
-            byte => byte,
-        });
-    }
-    String::from_utf8(decoded).ok()
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    let digit = char::from(byte).to_digit(16)?;
-    u8::try_from(digit).ok()
+    let decoded = Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
+    // Each valid escape is two bytes longer than what it stands for.
+    let is_valid = decoded.len() + 2 * text.matches('%').count() == text.len();
+    String::from_utf8(decoded).ok().filter(|_| is_valid)
 }
 
 impl ValueError {

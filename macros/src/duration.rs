@@ -6,10 +6,10 @@ use syn::{Error, LitStr, Result};
 
 /// Returns the duration as an expression.
 pub(crate) fn parse(literal: &LitStr) -> Result<TokenStream> {
-    match milliseconds(&literal.value()) {
-        Some(ms) => Ok(quote_spanned!(literal.span()=> ::core::time::Duration::from_millis(#ms))),
-        None => Err(expected(literal.span())),
-    }
+    let span = literal.span();
+    let duration = tenure_duration::parse(&literal.value()).map_err(|why| Error::new(span, why))?;
+    let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos());
+    Ok(quote_spanned!(span=> ::core::time::Duration::new(#seconds, #nanos)))
 }
 
 /// Returns the error for a literal that is not a duration.
@@ -19,17 +19,4 @@ pub(crate) fn expected(span: Span) -> Error {
         "expected a duration such as \"250ms\", \"10s\", \"5m\" or \"1h\", or an expression of \
          type `Duration`",
     )
-}
-
-fn milliseconds(text: &str) -> Option<u64> {
-    let digits = text.trim_end_matches(|char: char| !char.is_ascii_digit());
-    let unit = match &text[digits.len()..] {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(unit)
 }

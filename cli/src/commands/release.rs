@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::env;
 use std::ffi::OsString;
-use std::io::{self, Read as _};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::SystemTime;
 
@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tenure::blocking::BlockingLocks;
 use tenure::once::LastRun;
 use tenure::{Error, Inspection, OwnerToken, Removed};
+use tenure_client::internal::{InputLimits, decode_text};
 
 use crate::exit::{self, ExitError};
 use crate::last_run;
@@ -72,7 +73,10 @@ enum ReleaseResult {
 }
 
 /// The maximum number of bytes to read from standard input. Every valid token is shorter.
-const MAX_INPUT_LENGTH: u64 = 1024;
+const TOKEN_LIMITS: InputLimits = InputLimits {
+    kib: 1,
+    ..InputLimits::FILE
+};
 
 pub(crate) fn release(args: &ReleaseArgs) -> Result<u8, ExitError> {
     // Read the token before connecting, so that an invalid token is reported even if the store
@@ -211,10 +215,10 @@ fn read_token(args: &ReleaseArgs) -> Result<OwnerToken, ExitError> {
             ExitError::usage(format!("the variable {variable} does not contain a token"))
         })?,
         None => {
-            let mut text = String::new();
-            let result = io::stdin().take(MAX_INPUT_LENGTH).read_to_string(&mut text);
-            result.map_err(|_| ExitError::usage("standard input does not contain a token"))?;
-            text
+            let unreadable = |error| {
+                ExitError::usage(format!("standard input does not contain a token: {error}"))
+            };
+            decode_text(&TOKEN_LIMITS.read(|| Ok(io::stdin())).map_err(unreadable)?)
         }
     };
     OwnerToken::new(text.trim()).ok_or_else(|| {

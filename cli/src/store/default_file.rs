@@ -7,8 +7,10 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::exit::{CANNOT_CREATE_STORE, ExitError};
+use crate::text::shown_path;
 
 const STORE_OPTION_HINT: &str = "or use --store URL, for example sqlite:PATH or redis://localhost/";
 
@@ -28,7 +30,7 @@ pub(super) fn url(creates: bool) -> Result<String, ExitError> {
         path.try_exists().map(drop)
     };
     usable.map_err(|error| {
-        let path = path.display();
+        let path = shown_path(&path);
         failure(format!(
             "cannot create the default store {path}: {error}; set XDG_STATE_HOME, \
              {STORE_OPTION_HINT}"
@@ -39,13 +41,12 @@ pub(super) fn url(creates: bool) -> Result<String, ExitError> {
 
 /// Returns a path as a URL contains it.
 pub(super) fn escape(path: &Path) -> String {
-    let path = path.as_os_str().as_encoded_bytes();
-    let escaped = path.iter().map(|byte| match byte {
-        b'/' | b'-' | b'.' | b'_' => char::from(*byte).to_string(),
-        byte if byte.is_ascii_alphanumeric() => char::from(*byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    });
-    escaped.collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'/')
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_');
+    percent_encode(path.as_os_str().as_encoded_bytes(), ESCAPED).to_string()
 }
 
 /// Returns the path of the file. Does not create the file.

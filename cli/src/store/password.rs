@@ -1,20 +1,18 @@
 //! Takes the login from a password file or a password command.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{self, PathBuf};
 use std::time::Duration;
 use std::{env, fmt};
 
 use serde_json::Value;
 use tenure::{Config, Credentials};
-use tenure_client::internal;
+use tenure_client::internal::{self, InputLimits, decode_text};
 
+use super::password_command;
 use super::setting::StoreArgs;
-use super::{password_command, secret_text};
 use crate::exit::ExitError;
-use crate::text::escape_unprintable;
+use crate::text::shown_path;
 
 const FILE_VARIABLE: &str = "TENURE_PASSWORD_FILE";
 pub(super) const VARIABLES: [&str; 2] = [FILE_VARIABLE, password_command::VARIABLE];
@@ -82,21 +80,16 @@ impl PasswordSource {
     }
 
     fn read(&self, timeout: Duration) -> Result<Credentials, String> {
-        let (bytes, validity) = match self.clone() {
-            Self::File(path) => {
-                let read = move || secret_text::read(File::open(path)?, MAX_KIB);
-                (secret_text::within(timeout, read), FILE_VALIDITY)
-            }
+        let limits = |time| InputLimits { kib: MAX_KIB, time };
+        let (bytes, validity) = match self {
+            Self::File(path) => (limits(timeout).read_file(path), FILE_VALIDITY),
             Self::Command(command) => {
-                let limit = timeout.max(COMMAND_TIME);
-                (
-                    password_command::run(&command, MAX_KIB, limit),
-                    COMMAND_VALIDITY,
-                )
+                let output = password_command::run(command, limits(timeout.max(COMMAND_TIME)));
+                (output, COMMAND_VALIDITY)
             }
         };
         let bytes = bytes.map_err(|error| format!("{self}: {error}"))?;
-        parse(secret_text::decode(&bytes).trim(), validity).map_err(|why| format!("{self}: {why}"))
+        parse(decode_text(&bytes).trim(), validity).map_err(|why| format!("{self}: {why}"))
     }
 }
 
@@ -140,10 +133,7 @@ fn parse_json(text: &str, validity: Duration) -> Option<Credentials> {
 impl fmt::Display for PasswordSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::File(path) => {
-                let path = escape_unprintable(path.as_os_str().as_bytes());
-                write!(f, "the password file {path}")
-            }
+            Self::File(path) => write!(f, "the password file {}", shown_path(path)),
             Self::Command(_) => f.write_str("the password command"),
         }
     }

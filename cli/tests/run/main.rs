@@ -9,6 +9,7 @@ mod eviction;
 mod guard_process;
 mod harness;
 mod history;
+mod input;
 mod job_control;
 mod lead;
 mod leftovers;

@@ -185,6 +185,12 @@ fn password_file_works_as_people_save_it_and_errors_name_it() {
     let file = scene.files.path_string("password");
     let run = || scene.run(&["--password-file", &file]);
     scene.check(run(), 64, &file);
+    for text in ["s3cret0\n", "{\n \"password\": \"s3cret0\"\n}\n"] {
+        for bytes in tenure_support::saved_on_windows(text) {
+            std::fs::write(&file, bytes).unwrap();
+            scene.check(run(), 0, "");
+        }
+    }
     let utf16 = Vec::from_iter(
         "\u{feff}s3cret0\r\n"
             .encode_utf16()
@@ -193,8 +199,6 @@ fn password_file_works_as_people_save_it_and_errors_name_it() {
     for (bytes, status, text) in [
         (&b"s3cret0"[..], 0, ""),
         (b"\xef\xbb\xbf\r\ns3cret0 \t\r\n\r\n", 0, ""),
-        (&utf16, 0, ""),
-        (b"{\n \"password\": \"s3cret0\"\n}", 0, ""),
         (&utf16[2..], 64, "use UTF-8"),
         (b"s3cret\xe4", 64, "use UTF-8"),
         (b"\n", 64, "no password"),

@@ -21,6 +21,13 @@ fn printed_role_gives_the_recipes_and_doctor_all_that_they_need_on_kubernetes() 
     let (status, out, _) = run(&["doctor"]);
     assert_eq!(status, 1, "{out}");
     assert!(
+        out.contains(&format!(
+            "locks          namespace {} at https:",
+            namespace.name
+        )),
+        "{out}"
+    );
+    assert!(
         out.contains("may not create, update, delete, list, watch"),
         "{out}"
     );

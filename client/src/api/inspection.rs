@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use tenure_core::queries::{self, Warning};
 
 /// Who holds a lock. Returned by [`Locks::inspect`](crate::Locks::inspect).
@@ -284,26 +285,13 @@ impl fmt::Display for Removed {
     }
 }
 
-/// Formats a time as in RFC 3339, in UTC.
+/// A stored token can have any time, so this saturates.
+pub fn timestamp(time: SystemTime) -> Timestamp {
+    Timestamp::try_from(time.max(UNIX_EPOCH)).unwrap_or(Timestamp::MAX)
+}
+
 fn rfc3339(time: SystemTime) -> String {
-    let secs = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let days = secs.as_secs() / 86_400;
-    let secs = secs.as_secs() % 86_400;
-    // Let each year begin on 1 March, so that a leap day is the last day of its year. The calendar
-    // repeats every 400 years, and `era` counts these periods.
-    let days = days + 719_468;
-    let era = days / 146_097;
-    let day = days % 146_097;
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day_of_month = day - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = era * 400 + year + u64::from(month < 3);
-    let hour = secs / 3_600;
-    let minute = secs / 60 % 60;
-    let second = secs % 60;
-    format!("{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}Z")
+    format!("{:.0}", timestamp(time))
 }
 
 #[cfg(test)]

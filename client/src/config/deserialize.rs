@@ -138,8 +138,7 @@ values! {
 }
 
 fn duration<E: Error>(text: &str) -> Result<Duration, E> {
-    let explain = |error| E::custom(format!("not a duration such as 250ms, 30s or 2h: {error}"));
-    humantime::parse_duration(text).map_err(explain)
+    tenure_duration::parse(text).map_err(E::custom)
 }
 
 #[cfg(test)]

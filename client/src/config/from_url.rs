@@ -218,7 +218,7 @@ mod tests {
             ("reply_timeout=5", "ms, s or m"),
             ("connect_timeout=hunter2", "ms, s or m"),
             ("connect_timeout=-5s", "ms, s or m"),
-            ("connect_timeout=1.5s", "ms, s or m"),
+            ("connect_timeout=1,5s", "comma"),
             ("connect_timeout=5h", "ms, s or m"),
             ("connect_timeout=99999999999s", "ms, s or m"),
         ] {

@@ -4,7 +4,6 @@ mod explain;
 mod stream;
 mod verifier;
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,8 +15,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tenure_core::redis::NodeAddress;
 
+use crate::os::input::read_tls_file;
 use crate::os::runtime::{Endpoint, Stream};
 use crate::types::error::Error;
+use crate::types::printable::shown_path;
 use crate::types::store_error::StoreError;
 use crate::url::DatabaseUrl;
 use crate::url::settings::Settings;
@@ -319,7 +320,7 @@ fn read_root_certificates(
     match roots.add_parsable_certificates(certificates.iter().cloned()) {
         (0, _) => Err(format!(
             "{} has a bad certificate, and no other",
-            file.display()
+            shown_path(file)
         )),
         _ => Ok((Arc::new(roots), certificates)),
     }
@@ -327,7 +328,7 @@ fn read_root_certificates(
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read_tls_file(file)?;
-    let file = file.display();
+    let file = shown_path(file);
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         // Do not include the parser's error, because it may contain parts of the file.
@@ -337,19 +338,9 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 
 fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let text = read_tls_file(file)?;
-    let file = file.display();
+    let file = shown_path(file);
     let key = PrivateKeyDer::from_pem_slice(&text);
     key.map_err(|_| format!("{file} contains no unencrypted private key in PEM format"))
-}
-
-/// Reads certificates or a key, without byte order marks. Joined files can have several marks.
-pub fn read_tls_file(file: &Path) -> Result<Vec<u8>, String> {
-    let bytes =
-        fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()))?;
-    Ok(match String::from_utf8(bytes) {
-        Ok(text) => text.replace('\u{feff}', "").into_bytes(),
-        Err(binary) => binary.into_bytes(),
-    })
 }
 
 #[cfg(test)]

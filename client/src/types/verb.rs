@@ -173,7 +173,8 @@ impl LockOptions {
             values: lease wait margin renew_every give_up_after reply_timeout time_limit max_hold
                 min_hold fence_above waiter_lease max_waiters limit replicas metric_name;
             flags: never_renews rotates_token is_fenced is_fair is_shared is_on_disk
-                continues_in_drain is_at_most_once steps_down_in_drain skips_late_writes;
+                continues_in_drain is_at_most_once steps_down_in_drain skips_late_writes
+                reports_wait;
         }
     }
 

@@ -150,6 +150,13 @@ mod tests {
         );
 
         assert_settings("postgres://h", &[("PGREQUIRESSL", "1")], "tls=encrypt-only");
+        for weaker in [("PGREQUIRESSL", "1"), ("PGSSLMODE", "require")] {
+            assert_settings(
+                "postgres://h",
+                &[weaker, ("PGSSLROOTCERT", "system")],
+                "tls=verify-full",
+            );
+        }
         assert_settings("postgres://h", &[("PGREQUIRESSL", "0")], "tls=prefer");
         // The driver refuses this without required TLS, as libpq does.
         let direct = [("PGSSLNEGOTIATION", "direct")];

@@ -108,6 +108,19 @@ pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
         if pair.is("prefix") && text.contains(' ') {
             return Err("the prefix contains a space; remove it, or write it as %20".into());
         }
+        let is_quoted = |it: &&str| it.starts_with(['"', '\'']) || it.ends_with(['"', '\'']);
+        if let Some(prefix) = value.filter(is_quoted).filter(|_| pair.is("prefix")) {
+            // After a wrong separator, the rest could be a password.
+            let escaped = prefix
+                .split([';', ','])
+                .next()
+                .unwrap_or_default()
+                .replace('"', "%22")
+                .replace('\'', "%27");
+            return Err(format!(
+                "the prefix is in quotes; removing them moves the locks, and prefix={escaped} keeps their keys"
+            ));
+        }
         Ok(pair)
     };
     query

@@ -164,7 +164,12 @@ fn take_mode_from_variable(
     let default = trusts_system.then(|| "verify-full".to_owned());
     let older = variable("PGREQUIRESSL").filter(|value| value.starts_with('1'));
     let older = older.map(|_| "require".to_owned());
-    let Some(mode) = variable("PGSSLMODE").or(older).or(default) else {
+    let mode = variable("PGSSLMODE").or(older);
+    // libpq refuses a weaker mode with them.
+    let Some(mode) = mode
+        .filter(|it| !(trusts_system && it == "require"))
+        .or(default)
+    else {
         return Ok(());
     };
     settings.set(

@@ -1,8 +1,9 @@
 //! The characters of a connection string: what surrounds it, what it must not contain, and
 //! percent-encoding.
 
-use std::fmt::Write as _;
 use std::str::FromStr;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 /// The maximum length of a connection string, in bytes.
 const MAX_LENGTH: usize = 16 * 1024;
@@ -80,48 +81,25 @@ pub(super) fn parse_port(text: &str) -> Result<u16, String> {
 
 /// Decodes percent-encoded text. `what` names this part of the URL in error messages.
 pub(super) fn decode(text: &str, what: &str) -> Result<String, String> {
-    if text
-        .split('%')
-        .skip(1)
-        .any(|part| escaped_byte(part).is_none())
-    {
+    let bytes = decode_leniently(text);
+    // Each valid escape is two bytes longer than what it stands for.
+    if bytes.len() + 2 * text.matches('%').count() != text.len() {
         return Err(format!(
             "the {what} of the URL has a `%` without two hexadecimal digits after it; write `%` as \
              %25"
         ));
     }
-    String::from_utf8(decode_leniently(text))
-        .map_err(|_| format!("the {what} of the URL is not UTF-8"))
+    String::from_utf8(bytes).map_err(|_| format!("the {what} of the URL is not UTF-8"))
 }
 
 /// Decodes percent-encoded text as database drivers do: a `%` without two hexadecimal digits stands
 /// for itself.
 pub(super) fn decode_leniently(text: &str) -> Vec<u8> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (byte, digits) = escaped_byte(part).map_or((b'%', 0), |byte| (byte, 2));
-        bytes.push(byte);
-        bytes.extend(&part.as_bytes()[digits..]);
-    }
-    bytes
-}
-
-/// Reads the two hexadecimal digits at the start of a text.
-fn escaped_byte(text: &str) -> Option<u8> {
-    let digits = text.get(..2).filter(|digits| !digits.starts_with('+'))?;
-    u8::from_str_radix(digits, 16).ok()
+    percent_decode_str(text).collect()
 }
 
 /// Percent-encodes every byte that could have a meaning in a URL.
 pub(super) fn encode(bytes: &[u8]) -> String {
-    let mut text = String::new();
-    for &byte in bytes {
-        if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
-            text.push(byte.into());
-        } else {
-            _ = write!(text, "%{byte:02X}");
-        }
-    }
-    text
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    percent_encode(bytes, ESCAPED).to_string()
 }

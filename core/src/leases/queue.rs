@@ -5,7 +5,7 @@ use crate::time::Tick;
 use core::mem::take;
 
 use super::index::KeyIndex;
-use super::{LeaseTable, Slot};
+use super::{LeaseId, LeaseTable, Slot};
 
 /// The position of a request in the queue that this process keeps for the lock. The queue is a
 /// ring: the last request precedes the first.
@@ -106,4 +106,22 @@ pub fn wait_ends(table: &LeaseTable, key: &[u8]) -> impl Iterator<Item = Tick> {
     let first = table.first_in_queue(key).into_iter();
     let requests = first.flat_map(|first| requests(&table.slots, first));
     requests.filter_map(|slot| slot.lease.wait_end())
+}
+
+/// Makes [`poll_new_waiter`] report when a new request finds that it has to wait: behind another
+/// request of this client, or because the store refuses it.
+pub fn watch_for_wait(table: &mut LeaseTable, id: LeaseId) {
+    let is_behind = table.slots[id.index()]
+        .place
+        .is_some_and(|place| !place.is_first);
+    table
+        .new_waiters
+        .get_or_insert_default()
+        .extend(is_behind.then_some(id));
+}
+
+/// Returns a request that has begun to wait. It may have ended since.
+#[inline]
+pub fn poll_new_waiter(table: &mut LeaseTable) -> Option<LeaseId> {
+    table.new_waiters.as_mut()?.pop()
 }

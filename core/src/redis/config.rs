@@ -5,10 +5,20 @@ use core::time::Duration;
 use crate::config::{DEFAULT_MAX_POLL_INTERVAL, DEFAULT_REPLY_TIMEOUT};
 use crate::connection::ConnectionConfig;
 use crate::names::Names;
+use crate::resp::Limits;
 
-/// The maximum length of a message from the server. This is enough for one page of a key scan, even
-/// with the longest lock names.
-const MAX_MESSAGE_LEN: usize = 256 * 1024;
+/// The limits for a message from the server. A page of a scan can have thousands of foreign keys, and
+/// the reply to `CLUSTER SLOTS` a range for each slot.
+pub(super) const WIDE_LIMITS: Limits = Limits {
+    frame: 32 << 20,
+    elements: 2 << 20,
+    ..Limits::DEFAULT
+};
+/// The same on a microcontroller. This is enough for the usual page with the longest lock names.
+const NARROW_LIMITS: Limits = Limits {
+    frame: 256 << 10,
+    ..Limits::DEFAULT
+};
 /// The default of [`RedisConfig::max_reconnect_delay`].
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The default of [`RedisConfig::connect_timeout`].
@@ -52,8 +62,15 @@ pub struct RedisConfig {
 impl RedisConfig {
     /// Returns the default settings, for a server without a password.
     pub fn new(names: Names) -> RedisConfig {
-        let mut connection = ConnectionConfig::default();
-        connection.limits.frame = MAX_MESSAGE_LEN;
+        let limits = if cfg!(target_os = "none") {
+            NARROW_LIMITS
+        } else {
+            WIDE_LIMITS
+        };
+        let connection = ConnectionConfig {
+            limits,
+            ..ConnectionConfig::default()
+        };
         RedisConfig {
             names,
             connection,

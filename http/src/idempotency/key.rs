@@ -1,7 +1,5 @@
 //! The header with the key, and the name that follows from it.
 
-use std::fmt::Write;
-
 use http::HeaderMap;
 use sha2::{Digest, Sha256};
 
@@ -40,9 +38,6 @@ fn unescape(quoted: &[u8]) -> Option<Vec<u8>> {
 /// Returns the name of the lock and the result. A key has no line feed, so different pairs never
 /// give the same input for the hash.
 pub(super) fn name(key: &[u8], scope: &str) -> String {
-    let mut name = String::from("idempotency:");
-    for byte in Sha256::digest([key, b"\n", scope.as_bytes()].concat()) {
-        let _ = write!(name, "{byte:02x}");
-    }
-    name
+    let digest = Sha256::digest([key, b"\n", scope.as_bytes()].concat());
+    format!("idempotency:{}", base16ct::lower::encode_string(&digest))
 }

@@ -9,14 +9,14 @@ use http::{HeaderName, Request, Response};
 use http_body::Body;
 use tenure_client::internal::{Claim, Plan, Record};
 use tenure_client::once::NoResult;
-use tenure_client::{Error, Locks};
+use tenure_client::{Error, Locks, Wait};
 use tower_service::Service;
 
 use super::fingerprint::Fingerprint;
 use super::run::Run;
 use super::service::KeyedRequest;
 use super::{IdempotencyLayer, TEMPLATE, stored};
-use crate::acquire::{self, WaitingSlot};
+use crate::acquire;
 use crate::body::{RequestBody, ResponseBody};
 use crate::guard::{OuterLocks, ResponseGuard};
 use crate::held::HeldLock;
@@ -109,11 +109,15 @@ impl Leased {
         if self.never_repeats {
             request = request.at_most_once();
         }
-        let waiter = WaitingSlot::join(&self.lock.settings);
-        if waiter.is_none() {
+        let room = &self.lock.settings.waiting_room;
+        let may_wait = self.lock.settings.wait() != Wait::Now && !room.is_full();
+        if !may_wait {
             request = request.wait(Duration::ZERO);
         }
         let mut plan = Plan::new(request, keep.into())?;
+        if may_wait {
+            plan.wait_in(room.clone());
+        }
         let claim = plan.claim().await?;
         Ok((plan, claim))
     }

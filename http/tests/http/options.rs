@@ -9,10 +9,13 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use tenure_client::{LockOptions, Locks};
 use tenure_http::{HeldLock, HoldUntil, LockLayer, RejectionReason, ResponseBody};
+use tenure_support::{Proxy, Server, ServerVersion, Side};
 use tokio::time::{Instant, sleep};
 use tower::{Layer, Service, ServiceExt, service_fn};
 
@@ -95,6 +98,50 @@ async fn max_waiting_limits_how_many_requests_wait() {
         code(call(&layer, empty).await).await,
         "DistributedLock.Timeout"
     );
+}
+
+/// The store answers only after all requests have arrived.
+#[tokio::test]
+async fn only_requests_for_taken_locks_use_up_max_waiting() {
+    let server = Server::start(ServerVersion::selected()[0], &[]).unwrap();
+    let proxy = Proxy::start(server.addr()).unwrap();
+    let locks = tenure_tokio::connect(&(proxy.url() + "?reply_timeout=1m"))
+        .await
+        .unwrap();
+    let layer = LockLayer::new(locks.clone(), "{query.id}")
+        .wait(minutes(1))
+        .max_waiting(2);
+    let service = layer.layer(service_fn(async |_: Request<()>| {
+        Ok::<_, Infallible>(Response::new(Body::empty()))
+    }));
+    for id in ["x", "y", "z"] {
+        server
+            .client()
+            .unwrap()
+            .set(&format!("lock:{id}"), "other", None)
+            .unwrap();
+    }
+
+    proxy.hold(Side::ToClient);
+    let mut calls = FuturesUnordered::from_iter(["a", "b", "c", "x", "y", "z"].map(|id| {
+        let request = Request::get(format!("/?id={id}")).body(()).unwrap();
+        service
+            .clone()
+            .oneshot(request)
+            .map(|response| response.unwrap().status().as_u16())
+    }));
+    assert!(calls.next().now_or_never().is_none());
+    proxy.release(Side::ToClient);
+    let mut statuses: Vec<u16> = calls.by_ref().take(4).collect().await;
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 200, 200, 409]);
+
+    server
+        .client()
+        .unwrap()
+        .ok(&["DEL", "lock:x", "lock:y", "lock:z"])
+        .unwrap();
+    assert_eq!(calls.collect::<Vec<_>>().await, [200, 200]);
 }
 
 #[tokio::test(start_paused = true)]

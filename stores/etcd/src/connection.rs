@@ -27,6 +27,8 @@ use crate::messages::{
 
 /// How long to wait for the reason of a failed attempt. Other attempts go on meanwhile.
 #[cfg(feature = "_tls")]
+/// A batch of stored results can exceed the default limit of gRPC.
+const MAX_REPLY_BYTES: usize = 64 << 20;
 const REFUSAL_TIME: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -229,8 +231,7 @@ impl Connection {
     }
 
     async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
-        // A batch of stored results can exceed the default limit.
-        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
+        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_REPLY_BYTES);
         let ready = grpc.ready().await;
         ready.map_err(|error| Status::from_error(error.into()))?;
         Ok(grpc)

@@ -324,25 +324,26 @@ impl Server for Etcd {
         }
     }
 
-    async fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    async fn list(
+        &mut self,
+        start: &[u8],
+        position: Option<Bytes>,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>), StoreError> {
         let connection = self.connection()?;
         let start = self.keys.start(start);
-        let mut page = Range {
+        let page = Range {
             range_end: range_end(&start),
             limit: PAGE_SIZE,
             keys_only: true,
             // etcd refuses an empty key.
-            ..Range::of(start.max(vec![0]))
+            ..Range::of(position.map_or(start.max(vec![0]), |it| it.to_vec()))
         };
-        let mut locks = BTreeSet::new();
-        loop {
-            let found: RangeResponse = connection.call(RANGE, page.clone()).await?;
-            locks.extend(found.kvs.iter().filter_map(|kv| self.keys.lock_of(&kv.key)));
-            match found.kvs.last() {
-                Some(last) if found.more => page.key = [&last.key[..], &[0]].concat(),
-                _ => return Ok(locks.into_iter().map(Bytes::from).collect()),
-            }
-        }
+        let found: RangeResponse = connection.call(RANGE, page).await?;
+        let locks =
+            BTreeSet::from_iter(found.kvs.iter().filter_map(|kv| self.keys.lock_of(&kv.key)));
+        let last = found.kvs.last().filter(|_| found.more);
+        let next = last.map(|last| [&last.key[..], &[0]].concat().into());
+        Ok((locks.into_iter().map(Bytes::from).collect(), next))
     }
 
     async fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {

@@ -242,15 +242,24 @@ impl Api {
             let Some(start) = start else {
                 return Ok(None);
             };
-            let query = [
-                ("labelSelector", labels),
-                ("limit", PAGE_SIZE),
-                ("continue", &start),
-            ];
-            let (leases, page) = self.list(&query).await?;
-            let next = page["continue"].as_str().filter(|next| !next.is_empty());
-            Ok(Some((leases, next.map(str::to_owned))))
+            self.page(labels, &start).await.map(Some)
         })
+    }
+
+    /// Reads the page at `start`, which is empty for the first. Also returns the start of the next.
+    pub(crate) async fn page(
+        &self,
+        labels: &str,
+        start: &str,
+    ) -> Result<(Vec<Lease>, Option<String>), StoreError> {
+        let query = [
+            ("labelSelector", labels),
+            ("limit", PAGE_SIZE),
+            ("continue", start),
+        ];
+        let (leases, page) = self.list(&query).await?;
+        let next = page["continue"].as_str().filter(|next| !next.is_empty());
+        Ok((leases, next.map(str::to_owned)))
     }
 
     /// Makes a request, and reads all of its reply.

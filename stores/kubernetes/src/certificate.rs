@@ -2,7 +2,6 @@
 //!
 //! `kube` refuses the version 1 of X.509, which `openssl x509 -req` makes and the server accepts.
 
-use std::fs;
 use std::sync::Arc;
 
 use data_encoding::BASE64_MIME;
@@ -19,12 +18,9 @@ use tower::BoxError;
 pub(crate) fn tls_config(mut config: Config) -> Result<ClientConfig, BoxError> {
     let login = std::mem::take(&mut config.auth_info);
     let mut tls = config.rustls_client_config()?;
-    let chain = read(
-        login.client_certificate_data.as_deref(),
-        login.client_certificate,
-    )?;
-    let key = login.client_key_data.as_ref().map(|it| it.expose_secret());
-    let key = read(key, login.client_key)?;
+    let decode = |data: Option<&str>| data.map(|it| BASE64_MIME.decode(it.as_bytes())).transpose();
+    let chain = decode(login.client_certificate_data.as_deref())?;
+    let key = decode(login.client_key_data.as_ref().map(|it| it.expose_secret()))?;
     if chain.is_none() && key.is_none() {
         return Ok(tls);
     }
@@ -43,12 +39,4 @@ pub(crate) fn tls_config(mut config: Config) -> Result<ClientConfig, BoxError> {
     }
     tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
     Ok(tls)
-}
-
-fn read(data: Option<&str>, path: Option<String>) -> Result<Option<Vec<u8>>, BoxError> {
-    Ok(match (data, path) {
-        (Some(data), _) => Some(BASE64_MIME.decode(data.as_bytes())?),
-        (None, Some(path)) => Some(fs::read(&path).map_err(|error| format!("{path}: {error}"))?),
-        (None, None) => None,
-    })
 }

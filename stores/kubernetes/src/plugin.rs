@@ -11,13 +11,18 @@ use jiff::Timestamp;
 use kube_client::config::{AuthInfo, ExecConfig};
 use serde_json::{Value, json};
 use tenure_client::engine::StoreError;
+use tenure_client::internal::{InputLimits, decode_text};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
 use crate::error;
 
-/// After this time, a plugin is killed, so that it can run again.
-const MAX_RUN_TIME: Duration = Duration::from_secs(120);
+/// Past these, a plugin is killed, so that it can run again.
+const LIMITS: InputLimits = InputLimits {
+    kib: 1024,
+    time: Duration::from_secs(120),
+};
+const MAX_MESSAGE_BYTES: u64 = 64 * 1024;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Replaces the plugin, if there is one, with its credentials. Returns when they expire.
@@ -27,7 +32,7 @@ pub(crate) async fn resolve(login: &mut AuthInfo) -> Result<Option<Timestamp>, S
     };
     let fail = |cause: &str| error::of_plugin(name(&plugin), cause);
     let output = run(&plugin).await.map_err(|it| fail(&it.to_string()))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let said = decode_text(&output.stderr);
     if !output.status.success() {
         let status = output.status;
         return Err(fail(&format!(
@@ -41,7 +46,8 @@ pub(crate) async fn resolve(login: &mut AuthInfo) -> Result<Option<Timestamp>, S
 
     // The errors of the parsers would quote the secrets.
     let unusable = || fail("its output cannot be used");
-    let output: Value = serde_saphyr::from_slice(&output.stdout).map_err(|_| unusable())?;
+    let output: Value =
+        serde_saphyr::from_str(&decode_text(&output.stdout)).map_err(|_| unusable())?;
     let field = |name: &str| output["status"][name].as_str().filter(|it| !it.is_empty());
     login.token = field("token").map(Into::into);
     match field("clientCertificateData").zip(field("clientKeyData")) {
@@ -77,8 +83,9 @@ async fn run(plugin: &ExecConfig) -> io::Result<Output> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let stdout = read(child.stdout.take());
-    let stderr = read(child.stderr.take());
+    let stdout = child.stdout.take().expect("the output is piped");
+    let stdout = spawn_blocking(|| LIMITS.read(|| Ok(stdout)));
+    let stderr = read_start(child.stderr.take().expect("the output is piped"));
     let output = async {
         let stdout = stdout.await??;
         let stderr = stderr.await??;
@@ -95,17 +102,23 @@ async fn run(plugin: &ExecConfig) -> io::Result<Output> {
             sleep(EXIT_POLL_INTERVAL).await;
         }
     };
-    let output = timeout(MAX_RUN_TIME, output).await;
-    output.unwrap_or_else(|_| {
-        spawn_blocking(move || child.kill().and_then(|()| child.wait()));
-        Err(io::ErrorKind::TimedOut.into())
+    let output = timeout(LIMITS.time, output).await;
+    let output = output.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    output.inspect_err(|_| {
+        drop(spawn_blocking(move || {
+            child.kill().and_then(|()| child.wait())
+        }))
     })
 }
 
-fn read(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<io::Result<Vec<u8>>> {
-    spawn_blocking(|| {
+/// Drops the rest, so that a talkative plugin still works.
+fn read_start(mut pipe: impl Read + Send + 'static) -> JoinHandle<io::Result<Vec<u8>>> {
+    spawn_blocking(move || {
         let mut bytes = Vec::new();
-        pipe.expect("the output is piped").read_to_end(&mut bytes)?;
+        (&mut pipe)
+            .take(MAX_MESSAGE_BYTES)
+            .read_to_end(&mut bytes)?;
+        io::copy(&mut pipe, &mut io::sink())?;
         Ok(bytes)
     })
 }

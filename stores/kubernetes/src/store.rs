@@ -1,11 +1,10 @@
 //! The store. Each lock is one Lease, and each write has the Lease's `uid` and `resourceVersion` as
 //! its conditions.
 
-use std::pin::pin;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use tenure_client::engine::{Bytes, ChangeNotifier, StoreError};
 use tenure_client::internal::LoginGate;
 use tenure_client::{DatabaseUrl, StoreFault};
@@ -109,19 +108,6 @@ async fn latest_time(api: &Api) -> Result<u64, StoreError> {
         insist(api, || api.probe()).await?;
     }
     Ok(api.date()?.latest(api.now().tick))
-}
-
-async fn held_keys(api: &Api, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
-    let mut pages = pin!(api.pages(""));
-    let mut keys = Vec::new();
-    while let Some(leases) = pages.try_next().await? {
-        let held = leases.iter().filter(|lease| lease.holder().is_some());
-        let held = held
-            .filter_map(Lease::key)
-            .filter(|key| key.starts_with(start));
-        keys.extend(held.map(Bytes::from));
-    }
-    Ok(keys)
 }
 
 async fn read_one(api: &Api, name: &str) -> Result<Loaded<Lease>, StoreError> {
@@ -242,9 +228,22 @@ impl Server for Kubernetes {
         }
     }
 
-    async fn list(&mut self, start: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    async fn list(
+        &mut self,
+        start: &[u8],
+        position: Option<Bytes>,
+    ) -> Result<(Vec<Bytes>, Option<Bytes>), StoreError> {
         let api = self.api.clone()?;
-        insist(&api, || held_keys(&api, start)).await
+        let position = String::from_utf8_lossy(position.as_deref().unwrap_or_default());
+        let (leases, next) = insist(&api, || api.page("", &position)).await?;
+        let held = leases.iter().filter(|lease| lease.holder().is_some());
+        let held = held
+            .filter_map(Lease::key)
+            .filter(|key| key.starts_with(start));
+        Ok((
+            held.map(Bytes::from).collect(),
+            next.map(|it| it.into_bytes().into()),
+        ))
     }
 
     async fn facts(&mut self) -> Result<Vec<(Bytes, Bytes)>, StoreError> {

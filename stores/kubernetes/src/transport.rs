@@ -21,7 +21,7 @@ use tenure_client::internal::dial::tokio::Resetter;
 use tenure_client::internal::install_tls_provider;
 use tower::{BoxError, ServiceBuilder};
 
-use crate::{certificate, error, plugin, socket};
+use crate::{certificate, error, files, plugin, socket};
 
 /// A silent connection gets a ping after this time, and is closed after this time again.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,6 +52,7 @@ impl Transport {
         }
         let expires_at = plugin::resolve(&mut settings.auth_info).await?;
         let new_client = blocking(&config, move || -> Result<Arc<NewClient>, BoxError> {
+            files::read_login(&mut settings.auth_info)?;
             if settings.proxy_url.is_some() {
                 return Ok(Arc::new(move |_| Ok(Client::try_from(settings.clone())?)));
             }

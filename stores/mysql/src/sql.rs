@@ -63,14 +63,7 @@ pub(crate) struct Hex<'a>(pub(crate) &'a [u8]);
 
 impl fmt::Display for Hex<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let digit = |digit: u8| char::from(DIGITS[usize::from(digit)]);
-        let mut digits = String::with_capacity(2 * self.0.len());
-        for byte in self.0 {
-            digits.push(digit(byte >> 4));
-            digits.push(digit(byte & 15));
-        }
-        write!(f, "x'{digits}'")
+        write!(f, "x'{}'", base16ct::lower::encode_string(self.0))
     }
 }
 

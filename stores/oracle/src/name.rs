@@ -49,8 +49,7 @@ impl CharacterSet {
     }
 
     pub(crate) fn lock_name(self, key: &[u8]) -> String {
-        let hex = |byte: &u8| format!("{byte:02X}");
-        let hash = || Sha256::digest(key).iter().map(hex).collect();
+        let hash = || base16ct::upper::encode_string(&Sha256::digest(key));
         self.unchanged(key).map_or_else(hash, str::to_owned)
     }
 

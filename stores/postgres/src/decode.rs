@@ -11,8 +11,5 @@ pub(crate) fn unsigned(value: i64) -> u64 {
 }
 
 pub(crate) fn hex(text: Option<&str>) -> Option<Bytes> {
-    let text = text?.as_bytes();
-    let digit = |digit: u8| char::from(digit).to_digit(16).unwrap_or(0) as u8;
-    let byte = |pair: &[u8]| 16 * digit(pair[0]) + digit(pair[1]);
-    Some(Vec::from_iter(text.chunks_exact(2).map(byte)).into())
+    base16ct::mixed::decode_vec(text?).ok().map(Bytes::from)
 }

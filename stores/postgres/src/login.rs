@@ -59,7 +59,7 @@ impl Login {
         let file = url.setting("passfile");
         let uses_file = config.get_password().is_none();
         if uses_file {
-            if let Some(password) = password_file::password(file, host) {
+            if let Some(password) = password_file::password(file, host)? {
                 config.password(password);
             }
         }

@@ -4,12 +4,40 @@ use std::env;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tenure_client::StoreFault;
+use tenure_client::internal::{InputLimits, decode_text, shown_path};
 
 use crate::address::Host;
+use crate::error::PostgresError;
 
-/// Returns the password for a host. `file` replaces `~/.pgpass`.
-pub(crate) fn password(file: Option<&str>, host: &Host) -> Option<String> {
-    read(&file.map(PathBuf::from).or_else(default_file)?, host).ok()
+/// The file is read for each connection, so its limit must end before the connect timeout does.
+const LIMITS: InputLimits = InputLimits {
+    time: Duration::from_secs(3),
+    ..InputLimits::FILE
+};
+
+/// Returns the password for a host. `file` replaces `~/.pgpass`. Like libpq, skips a file that
+/// cannot be used, unless it is past a limit.
+pub(crate) fn password(file: Option<&str>, host: &Host) -> Result<Option<String>, PostgresError> {
+    let Some(file) = file.map(PathBuf::from).or_else(default_file) else {
+        return Ok(None);
+    };
+    read(&file, host).map(Some).or_else(|error| {
+        let fault = match error.kind() {
+            io::ErrorKind::FileTooLarge => StoreFault::WrongSettings,
+            // A home folder on a network can be slow for a while.
+            io::ErrorKind::TimedOut => StoreFault::Io,
+            _ => return Ok(None),
+        };
+        let text = format!("{} cannot be read: {error}", shown_path(&file));
+        Err(PostgresError::advised(
+            fault,
+            "check the password file",
+            text,
+        ))
+    })
 }
 
 /// Says what the file has to do with a refused login. `None` if the user has no such file.
@@ -18,8 +46,8 @@ pub(crate) fn explain(file: Option<&str>, host: &Host) -> Option<String> {
         .map(PathBuf::from)
         .or_else(|| default_file().filter(|file| file.exists()))?;
     Some(match read(&file, host) {
-        Ok(_) => format!("the password comes from {}", file.display()),
-        Err(why) => format!("{} gives no password: {why}", file.display()),
+        Ok(_) => format!("the password comes from {}", shown_path(&file)),
+        Err(why) => format!("{} gives no password: {why}", shown_path(&file)),
     })
 }
 
@@ -37,7 +65,7 @@ fn read(file: &Path, host: &Host) -> io::Result<String> {
         .unwrap_or_default();
     let port = host.port.to_string();
     let database = host.config.get_dbname().unwrap_or(user);
-    let text = String::from_utf8_lossy(&fs::read(file)?).into_owned();
+    let text = decode_text(&LIMITS.read_file(file)?);
     let find_for = |name| find(&text, [name, &port, database, user]);
     let mut password = find_for(&host.name);
     if password.is_none() && host.is_socket() {

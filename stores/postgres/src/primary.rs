@@ -50,8 +50,15 @@ pub(crate) fn connect(
     let file = address.url.setting("passfile");
     let uses_file = address.url.password().is_none();
     let hosts = address.hosts.iter();
-    let passwords = hosts.map(|host| uses_file.then(|| password_file::password(file, host)));
-    let attempts = address.logins.begin_on_each(timeout, passwords.enumerate());
+    let passwords = hosts.map(|host| {
+        uses_file
+            .then(|| password_file::password(file, host))
+            .transpose()
+    });
+    let passwords: Vec<_> = passwords.collect::<Result<_, _>>()?;
+    let attempts = address
+        .logins
+        .begin_on_each(timeout, passwords.into_iter().enumerate());
     let timeout = timeout.saturating_sub(started_at.elapsed());
     let mut answers = ask_all_hosts(runtime, address, &attempts, listener, timeout);
     for (attempt, answer) in attempts.iter().zip(&mut answers) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, KeyInfo, QueueInfo, ServerClock};
+use tenure_client::internal::end_of_prefix;
 use tokio_postgres::{Row, SimpleQueryRow};
 
 use crate::connection::PostgresConnection;
@@ -308,7 +309,7 @@ impl PostgresTable<'_> {
     pub(crate) fn list(&self, start: &[u8]) -> Result<Vec<Bytes>, PostgresError> {
         let values = [
             bytes("START", Some(start)),
-            bytes("END", Some(&end_of(start))),
+            bytes("END", Some(&end_of_prefix(start))),
         ];
         Ok(keys_of(self.execute(LIST, &values)?))
     }
@@ -346,17 +347,6 @@ impl PostgresTable<'_> {
     ) -> Result<Rows, PostgresError> {
         message::execute(self.connection, self.timeout, |it| it.add(sql, values))
     }
-}
-
-/// Returns a key after all keys that begin with `start`, and not after any other.
-fn end_of(start: &[u8]) -> Vec<u8> {
-    let Some(last) = start.iter().rposition(|byte| *byte < u8::MAX) else {
-        // No key is this long.
-        return vec![u8::MAX; 4_096];
-    };
-    let mut end = start[..=last].to_vec();
-    end[last] += 1;
-    end
 }
 
 fn keys_of(rows: Rows) -> Vec<Bytes> {

@@ -29,8 +29,8 @@
 //!
 //! # Time
 //!
-//! Leases end by the clock of this machine. If the clock is set, locks may end earlier or later by
-//! the same amount. The client reports this as
+//! Leases end by the clock of this machine. On Linux, they keep their length if that clock is set.
+//! Elsewhere, they end earlier or later by the same amount. The client reports a step as
 //! [`Event::ClockStepped`](tenure_client::Event::ClockStepped).
 //!
 //! # Forks

@@ -90,15 +90,10 @@ mod linux {
         kind.is_some_and(|kind| REMOTE_FUSE.contains(&kind))
     }
 
-    /// Returns whether the file is mounted without its shared memory. Linux reports this since 5.8.
+    /// Returns whether the file is mounted without its folder. Linux reports this since 5.8.
     pub(crate) fn is_mounted_alone(path: &Path) -> bool {
-        let is_mount_point = |path: &Path| {
-            let status = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
-            status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-        };
-        let mut memory = path.as_os_str().to_owned();
-        memory.push("-shm");
-        is_mount_point(path) && !is_mount_point(memory.as_ref())
+        let status = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+        status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
     }
 
     #[cfg(test)]

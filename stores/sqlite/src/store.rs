@@ -14,6 +14,7 @@ use tenure_client::engine::{
     Action, AfterRelease, Bytes, Command, ConnectionKind, Description, Engine, KeyInfo, Progress,
     QueueInfo, Reply, ResultChange, StoreError,
 };
+use tenure_client::internal::shown_path;
 use tenure_client::{Capabilities, StoreFault};
 use tenure_core::record::Record;
 
@@ -237,7 +238,7 @@ impl Sqlite {
             None => Ok(()),
             Some(path) => Err(StoreError::new(
                 StoreFault::Io,
-                format!("the file was deleted or replaced: {}", path.display()),
+                format!("the file was deleted or replaced: {}", shown_path(path)),
             )),
         }
     }
@@ -278,7 +279,11 @@ impl Engine for Sqlite {
         }
         let file = file::open(&self.path, &self.table, timeout)
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
-        self.table.add_stamps(&file.conn);
+        let stamps = self
+            .table
+            .add_stamps(&file.conn)
+            .map_err(|error| error::of(&error, &self.path));
+        stamps.inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
         let _ = sweep(&file.conn, &self.table, self.now());
         disk::extend_file(&file.conn, &self.path).map_err(|error| error::of(&error, &self.path))?;

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use rusqlite::{
-    Connection, OptionalExtension, Row, ToSql, Transaction, TransactionBehavior, params,
+    Connection, ErrorCode, OptionalExtension, Row, ToSql, Transaction, TransactionBehavior, params,
     params_from_iter,
 };
 use tenure_client::engine::{Action, AfterRelease, Bytes, Command};
@@ -130,10 +130,10 @@ impl SqliteTable {
     }
 
     /// Adds the columns of stamps to Tenure's own tables, and uses them. Older clients leave them
-    /// empty. If that fails, as on a full disk, locks work without them.
-    pub(crate) fn add_stamps(&mut self, conn: &Connection) {
+    /// empty. On a full disk, locks work without them. Fails only if the file is busy.
+    pub(crate) fn add_stamps(&mut self, conn: &Connection) -> Result<()> {
         if self.is_dotnet() {
-            return;
+            return Ok(());
         }
         let stamped = SqliteTable::own_with(true);
         let add = || {
@@ -145,12 +145,18 @@ impl SqliteTable {
             }
             transaction.commit()
         };
-        let has_columns = conn.prepare_cached(&stamped.load).is_ok() || add().is_ok();
-        *self = if has_columns {
-            stamped
-        } else {
-            SqliteTable::own()
+        *self = match conn
+            .prepare_cached(&stamped.load)
+            .map(drop)
+            .or_else(|_| add())
+        {
+            Ok(()) => stamped,
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
+                return Err(error);
+            }
+            Err(_) => SqliteTable::own(),
         };
+        Ok(())
     }
 
     /// Returns the SQL for the end of the lease in a row, as far as a step forward has delayed it.

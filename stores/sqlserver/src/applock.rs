@@ -27,10 +27,7 @@ pub fn lock_name(name: impl AsRef<[u8]>) -> String {
     let is_hash = bytes.len() == HASH_LENGTH && bytes.iter().all(u8::is_ascii_hexdigit);
     match str::from_utf8(bytes) {
         Ok(text) if text.encode_utf16().count() <= MAX_NAME_LENGTH && !is_hash => text.to_owned(),
-        _ => {
-            let digest = Sha256::digest(bytes);
-            digest.iter().map(|byte| format!("{byte:02X}")).collect()
-        }
+        _ => base16ct::upper::encode_string(&Sha256::digest(bytes)),
     }
 }
 

@@ -20,6 +20,7 @@ use tenure_core::time::Tick;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+use crate::cursors::Cursors;
 use crate::operation::{Operation, Output};
 use crate::records::{Records, timed_out};
 use crate::store::{Clock, SwapStore};
@@ -54,8 +55,13 @@ pub trait Server: SwapStore {
     /// Ends the connection, and discards what the server has not received yet.
     fn reset(&mut self) {}
 
-    /// Returns the keys that begin with `start` and whose locks may be held.
-    fn list(&mut self, start: &[u8]) -> impl Future<Output = Result<Vec<Bytes>, StoreError>>;
+    /// Returns a page of the keys that begin with `start` and whose locks may be held, and the position
+    /// of the next page if there is one.
+    fn list(
+        &mut self,
+        start: &[u8],
+        position: Option<Bytes>,
+    ) -> impl Future<Output = Result<(Vec<Bytes>, Option<Bytes>), StoreError>>;
 
     /// Returns the facts that `tenure doctor` checks.
     fn facts(&mut self) -> impl Future<Output = Result<Vec<(Bytes, Bytes)>, StoreError>>;
@@ -105,6 +111,7 @@ pub struct SwapEngine<S: SwapStore> {
     /// The timeout error that calls return until the next connection. Without it, each call would
     /// wait for its own timeout.
     silence: Option<StoreError>,
+    cursors: Cursors,
     /// The runtime, which starts on first use. Its thread ends when the sender is dropped.
     runtime: Option<(Handle, oneshot::Sender<()>)>,
 }
@@ -117,6 +124,7 @@ impl<S: Server> SwapEngine<S> {
             clock,
             notifier: ChangeNotifier::new(|| ()),
             silence: None,
+            cursors: Cursors::default(),
             runtime: None,
         }
     }
@@ -276,10 +284,26 @@ impl<S: Server> Engine for SwapEngine<S> {
     }
 
     fn list(&mut self, start: &[u8], timeout: Duration) -> Result<Vec<Bytes>, StoreError> {
-        let keys = self.call(timeout, async |store| store.list(start).await)?;
+        let (mut keys, mut cursor) = self.list_page(start, 0, timeout)?;
+        while cursor != 0 {
+            let page;
+            (page, cursor) = self.list_page(start, cursor, timeout)?;
+            keys.extend(page);
+        }
+        Ok(keys)
+    }
+
+    fn list_page(
+        &mut self,
+        start: &[u8],
+        cursor: u64,
+        timeout: Duration,
+    ) -> Result<(Vec<Bytes>, u64), StoreError> {
+        let position = self.cursors.take(cursor)?;
+        let (keys, next) = self.call(timeout, async |store| store.list(start, position).await)?;
         let infos = self.inspect(&keys, timeout)?;
         let held = iter::zip(keys, infos).filter(|(_, info)| !info.tokens.is_empty());
-        Ok(held.map(|(key, _)| key).collect())
+        Ok((held.map(|(key, _)| key).collect(), self.cursors.keep(next)))
     }
 
     fn force_release(

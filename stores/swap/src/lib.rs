@@ -13,6 +13,7 @@
 
 mod cached_record;
 mod connect;
+mod cursors;
 mod deadline;
 mod draft;
 mod engine;

@@ -38,6 +38,7 @@ mod snapshot;
 #[cfg(feature = "redis")]
 mod stalls;
 pub mod wait;
+mod windows;
 #[cfg(feature = "redis")]
 pub mod witness;
 
@@ -69,6 +70,7 @@ pub use snapshot::assert_snapshot;
 #[cfg(feature = "redis")]
 pub use stalls::Stalls;
 pub use wait::{eventually, out_of_time, wait_until};
+pub use windows::saved_on_windows;
 
 /// Any error in a test.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;

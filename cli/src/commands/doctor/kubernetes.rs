@@ -13,7 +13,6 @@ const MIN_ALLOWANCE: Duration = Duration::from_secs(5);
 
 pub(super) fn check(config: &Config, info: &StoreInfo) -> Vec<Check> {
     let fact = |name| info.fact(name).unwrap_or("unknown");
-    let place = format!("namespace {} at {}", fact("namespace"), fact("server"));
     let tls = match (fact("is_certificate_checked"), fact("is_local")) {
         ("true", _) => Check::ok("tls", "the certificate is trusted"),
         (_, "true") => Check::ok("tls", "not needed on this machine"),
@@ -31,13 +30,18 @@ pub(super) fn check(config: &Config, info: &StoreInfo) -> Vec<Check> {
     vec![
         tls,
         Check::ok("version", format!("Kubernetes {}", fact("server_version"))),
-        Check::ok("cluster", place),
+        Check::ok("cluster", place(info)),
         check_rights(info.fact("missing_rights")),
         check_clock(
             allowance.map(Duration::from_millis),
             Duration::from_millis(difference),
         ),
     ]
+}
+
+pub(super) fn place(info: &StoreInfo) -> String {
+    let fact = |name| info.fact(name).unwrap_or("unknown");
+    format!("namespace {} at {}", fact("namespace"), fact("server"))
 }
 
 /// Returns what to report in place of the test locks, if the account could not use them.

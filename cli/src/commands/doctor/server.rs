@@ -15,6 +15,7 @@ use super::{
     standby,
 };
 use crate::store::SelectedStore;
+use crate::text::shown_path;
 
 /// For how long a cluster or sentinels are asked again, if a part of them has not answered.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -146,7 +147,14 @@ impl CheckedStore {
     }
 
     fn check_locks(&self) -> Check {
-        Check::ok("locks", self.config.describe())
+        let mut text = self.config.describe();
+        // The URL of Kubernetes need not say where the locks are.
+        if self.config.store_kind() == "kubernetes"
+            && let Ok(info) = self.locks.store_info()
+        {
+            text = format!("{}: {text}", kubernetes::place(&info));
+        }
+        Check::ok("locks", text)
     }
 
     /// Describes the connection. This check always succeeds, because the process is already
@@ -154,7 +162,7 @@ impl CheckedStore {
     fn check_connection(&self) -> Check {
         let ms = self.connect_time.as_millis();
         if let Some(path) = self.config.file() {
-            return Check::ok("reach", format!("{} in {ms} ms", path.display()));
+            return Check::ok("reach", format!("{} in {ms} ms", shown_path(path)));
         }
         if let Some(url) = self.config.database() {
             return Check::ok("reach", format!("{url} in {ms} ms"));

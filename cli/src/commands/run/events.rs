@@ -56,9 +56,9 @@ impl EventLog {
             return;
         };
         let object = JsonObject::new()
-            .text("event", event)
-            .text("at", &format!("{:#}", Timestamp(SystemTime::now())))
-            .text("name", &self.lock_name);
+            .with("event", event)
+            .with("at", format!("{:#}", Timestamp(SystemTime::now())))
+            .with("name", &*self.lock_name);
         writer.write_line(fields(object).finish());
     }
 
@@ -82,11 +82,11 @@ impl EventLog {
     pub(super) fn report_exit(&self, result: &RunResult) {
         self.report("exit", |object| {
             let object = object
-                .number("status", result.process_exit.status())
-                .text("reason", result.reason);
+                .with("status", result.process_exit.status())
+                .with("reason", result.reason);
             match result.process_exit.signal() {
                 None => object,
-                Some(signal) => object.text("signal", &signals::short_name(signal)),
+                Some(signal) => object.with("signal", signals::short_name(signal)),
             }
         });
     }
@@ -94,12 +94,12 @@ impl EventLog {
     /// Reports the run whose record has kept the command from running in its period.
     pub(super) fn report_skip(&self, run: &LastRun) {
         self.report("skipped", |object| {
-            let object = object.boolean("succeeded", run.succeeded);
+            let object = object.with("succeeded", run.succeeded);
             let object = match &run.label {
-                Some(label) => object.text("ran_by", &unescaped_label(label)),
+                Some(label) => object.with("ran_by", unescaped_label(label)),
                 None => object,
             };
-            last_run::times(run).fold(object, |object, (key, time)| object.text(key, &time))
+            last_run::times(run).fold(object, |object, (key, time)| object.with(key, time))
         });
     }
 }

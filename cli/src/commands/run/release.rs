@@ -3,9 +3,9 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::mpsc::Sender;
-use std::thread;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tenure::blocking::BlockingLock;
 use tenure::{Cause, Error, Lost, ReleaseError};
 
@@ -24,19 +24,15 @@ pub(super) fn release_all(
     extra_locks: Vec<BlockingLock>,
     sender: &Sender<RunEvent>,
 ) {
-    let release = |lock: BlockingLock| {
-        let name = OsStr::from_bytes(lock.name()).to_owned();
-        let _ = sender.send(RunEvent::Released(name, lock.release()));
-    };
-    thread::scope(|scope| {
-        for lock in extra_locks {
-            let thread = thread::Builder::new().name("tenure-release".to_owned());
-            // If the thread cannot be started, `lock` is dropped. This still releases the lock, but
-            // sends no `Released` event.
-            let _ = thread.spawn_scoped(scope, move || release(lock));
-        }
-        release(lock);
-    });
+    let name = |lock: &BlockingLock| OsStr::from_bytes(lock.name()).to_owned();
+    let report = |name, result| drop(sender.send(RunEvent::Released(name, result)));
+    // This thread can then read the reply itself.
+    if extra_locks.is_empty() {
+        return report(name(&lock), lock.release());
+    }
+    let release = async |lock: BlockingLock| report(name(&lock), lock.into_async().release().await);
+    let releases = FuturesUnordered::from_iter(extra_locks.into_iter().chain([lock]).map(release));
+    pollster::block_on(releases.collect::<()>());
 }
 
 /// Releases the locks at once, even with `--at-least`. Use this if the command was never started.
@@ -110,8 +106,8 @@ pub(super) fn report_release_results(
         first_failure.get_or_insert(why);
     }
     event_log.report("released", |object| match first_failure {
-        None => object.boolean("confirmed", all_confirmed),
-        Some(why) => object.boolean("confirmed", false).text("why", &why),
+        None => object.with("confirmed", all_confirmed),
+        Some(why) => object.with("confirmed", false).with("why", &*why),
     });
 }
 

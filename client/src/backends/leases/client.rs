@@ -10,7 +10,8 @@ use tenure_core::commands::Risk;
 use tenure_core::connection::ServerInfo;
 use tenure_core::error::{ConfigError, ConnectionFault, Failure, StoreFault};
 use tenure_core::internal::{
-    has_sent_removal, keeps_connection, note_connection_error, note_failure, unescaped_text,
+    extend_later_reads, has_sent_removal, keeps_connection, note_connection_error, note_failure,
+    unescaped_text,
 };
 use tenure_core::lease::OpKind;
 use tenure_core::leases::{LeaseId, LeaseRequest, LeaseTable, Op};
@@ -314,7 +315,8 @@ impl<E: Engine> EngineClient<E> {
         if self.has_session_locks || self.has_rights_per_lock {
             return;
         }
-        let Some(logins) = &self.logins else {
+        // Before the first login, a denial is the refusal of that login.
+        let Some(logins) = self.logins.as_ref().filter(|it| it.has_logged_in()) else {
             return;
         };
         for error in result.errors_mut() {
@@ -489,6 +491,9 @@ impl<E: Engine> EngineClient<E> {
         match replies {
             Ok(replies) => {
                 self.policy.handle_reply();
+                if let Some(first) = ids.iter().min() {
+                    extend_later_reads(&mut self.queries, now, *first);
+                }
                 for (id, reply) in ids.into_iter().zip(replies) {
                     // `failed_writes` goes first, because it looks up the step of the query.
                     self.failed_writes.handle_reply(id, &self.queries);

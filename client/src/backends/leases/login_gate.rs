@@ -1,6 +1,5 @@
 //! Every connection of a store passes this gate before it logs in, so all follow one policy.
 
-use std::fs;
 use std::future::poll_fn;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::mem::take;
@@ -20,6 +19,7 @@ use crate::config::Config;
 use crate::credentials::logins::{Logins, NoLogin, user_is_fixed};
 use crate::credentials::refusals::Schedule;
 use crate::credentials::value::Login;
+use crate::os::input::InputLimits;
 use crate::types::debug::opaque_debug;
 use crate::types::patience::GRACE;
 use crate::types::store_error::StoreError;
@@ -171,7 +171,13 @@ impl LoginGate {
         let mut hasher = DefaultHasher::new();
         host.hash(&mut hasher);
         for file in self.certificate_files() {
-            fs::read(file).ok().hash(&mut hasher);
+            InputLimits {
+                time: timeout,
+                ..InputLimits::FILE
+            }
+            .read_file(&file)
+            .ok()
+            .hash(&mut hasher);
         }
         let server = hasher.finish().to_string();
         let login = self

@@ -26,8 +26,8 @@ const MIN_OTHER_CALLS: usize = 48;
 const TIME_PER_CALL: Duration = Duration::from_millis(19);
 /// A batch of results ends at this size. Stores copy them several times, often as hexadecimal text.
 const MAX_WRITTEN_BYTES: usize = 1 << 20;
-/// The same for reads, each of which counts as the largest result. Few of them are that large.
-const MAX_READ_BYTES: usize = 4 << 20;
+/// The most reads of results in a batch, which is 4 MiB if all have the largest size.
+const MAX_READS: usize = (4 << 20) / MAX_RESULT_SIZE;
 
 /// The longest time for which a batch waits for the callers that the last one has woken.
 const MAX_LINGER: Duration = Duration::from_millis(2);
@@ -71,20 +71,16 @@ impl Call {
         value.map_or(0, |(value, _)| value.len())
     }
 
-    /// Returns the bytes of the result that this call may transfer, and the limit for its batch.
-    fn size_and_limit(&self) -> (usize, usize) {
-        match self {
-            Call::Result(_, step, _) if step.change.is_none() => (MAX_RESULT_SIZE, MAX_READ_BYTES),
-            _ => (self.written_bytes(), MAX_WRITTEN_BYTES),
-        }
-    }
-
     /// Returns whether the calls that join this one may run before `other`.
     fn overtakes(&self, other: &Call) -> bool {
         match self {
             Call::Result(..) => !matches!(other, Call::Open | Call::Query(..)),
             _ => self.is_command(),
         }
+    }
+
+    pub(super) fn reads_result(&self) -> bool {
+        matches!(self, Call::Result(_, step, _) if step.change.is_none())
     }
 
     fn is_renewal(&self) -> bool {
@@ -143,6 +139,8 @@ pub(super) struct PendingCalls {
     is_turn_of_others: bool,
     /// The size of the results that `others` write.
     written_bytes: usize,
+    /// Set once a link has been too slow for a batch of reads.
+    max_reads: Option<usize>,
 }
 
 impl PendingCalls {
@@ -164,6 +162,16 @@ impl PendingCalls {
             MAX_LINGER.min(batch / 8)
         } else {
             Duration::ZERO
+        }
+    }
+
+    /// Fits the batches of reads to the link, after `count` reads that took `time`. Otherwise the
+    /// same batch would time out again and again.
+    pub(super) fn handle_reads(&mut self, count: usize, time: Duration, timeout: Duration) {
+        if time >= timeout / 10 * 9 {
+            self.max_reads = Some(count.div_ceil(4));
+        } else if time < timeout / 4 && self.max_reads.is_some_and(|most| count >= most) {
+            self.max_reads = Some(MAX_READS.min(2 * count));
         }
     }
 
@@ -265,9 +273,13 @@ impl PendingCalls {
         let mut batch = Vec::from_iter(self.others.pop_front());
         let mut overtaken = Vec::new();
         let mut overtaken_keys = BTreeSet::new();
-        let (mut bytes, max_bytes) = batch
-            .first()
-            .map_or((0, 0), |(call, _)| call.size_and_limit());
+        let mut bytes = batch.first().map_or(0, |(call, _)| call.written_bytes());
+        let max_calls = match batch.first() {
+            Some((call, _)) if call.reads_result() => {
+                max_size.min(self.max_reads.unwrap_or(MAX_READS))
+            }
+            _ => max_size,
+        };
 
         while let (Some((first, _)), Some((next, _))) = (batch.first(), self.others.front()) {
             // Once a command is overtaken, later calls for its key must stay behind it.
@@ -288,12 +300,12 @@ impl PendingCalls {
             }
 
             // The limit on overtaken keys ends the search in a long queue.
-            let is_full = batch.len() == max_size || bytes >= max_bytes;
+            let is_full = batch.len() == max_calls || bytes >= MAX_WRITTEN_BYTES;
             if is_full || overtaken_keys.len() > max_size {
                 break;
             }
             if joins {
-                bytes += next.size_and_limit().0;
+                bytes += next.written_bytes();
                 batch.extend(self.others.pop_front());
             } else if first.overtakes(next) {
                 overtaken.extend(self.others.pop_front());

@@ -9,6 +9,7 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 use tenure_core::error::StoreFault;
 
 use crate::types::error::TlsError;
+use crate::types::printable::shown_path;
 use crate::types::store_error::StoreError;
 
 /// Two errors of the certificate parser, which rustls passes on without a type.
@@ -197,8 +198,8 @@ fn extract_quoted_name(shown: &str) -> &str {
 
 /// Explains why a client certificate and its key cannot be used.
 pub(super) fn invalid_client_certificate(chain: &Path, key: &Path, error: &Error) -> String {
-    let chain = chain.display();
-    let key = key.display();
+    let chain = shown_path(chain);
+    let key = shown_path(key);
     match error {
         Error::InconsistentKeys(_) => {
             format!("the key in {key} does not belong to the first certificate in {chain}")

@@ -1,7 +1,6 @@
 //! Looks up an alias in `tnsnames.ora`. The driver could do that, but it would ignore the keys that
 //! it does not know.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::descriptor;
@@ -30,6 +29,21 @@ pub(super) fn find(
     find_in(&file, alias, 0)?.ok_or_else(|| format!("{ADVICE}, or an alias that {file:?} defines"))
 }
 
+#[cfg(feature = "_text")]
+fn read(file: &Path) -> Result<String, String> {
+    use crate::os::input::{InputLimits, decode_text};
+
+    let bytes = InputLimits::FILE.read_file(file);
+    Ok(decode_text(&bytes.map_err(|error| {
+        format!("{file:?} cannot be read: {error}")
+    })?))
+}
+
+#[cfg(not(feature = "_text"))]
+fn read(_: &Path) -> Result<String, String> {
+    Err("an alias needs the feature `oracle`".into())
+}
+
 /// Returns the last definition of an alias in a file and in those that it includes.
 fn find_in(file: &Path, alias: &str, depth: usize) -> Result<Option<String>, String> {
     if depth > MAX_DEPTH {
@@ -37,9 +51,8 @@ fn find_in(file: &Path, alias: &str, depth: usize) -> Result<Option<String>, Str
             "{file:?} is included too deeply; check the uses of IFILE"
         ));
     }
-    let bytes = fs::read(file).map_err(|error| format!("{file:?} cannot be read: {error}"))?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines = text.trim_start_matches('\u{feff}').lines();
+    let text = read(file)?;
+    let lines = text.lines();
     let code = lines.flat_map(|line| [line.split('#').next().unwrap_or_default(), "\n"]);
     let text: String = code.collect();
     let mut rest = &*text;

@@ -1,8 +1,10 @@
 //! The history of one job, and how runs change it. `docs/wire.md` describes the format.
 
 use std::fmt::Write as _;
+use std::hash::Hasher;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use fnv::FnvHasher;
 use tenure_core::config::MAX_NAME_LENGTH;
 use tenure_core::names::{Token, escape_text};
 use tenure_core::store::Bytes;
@@ -274,9 +276,9 @@ pub(super) fn lock_name(job: &[u8]) -> Vec<u8> {
 
 /// FNV-1a.
 pub(super) fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
+    let mut hasher = FnvHasher::default();
+    hasher.write(bytes);
+    hasher.finish()
 }
 
 fn time(unix_ms: u64) -> Option<SystemTime> {

@@ -21,7 +21,7 @@ const FIELDS: [(&str, &str, u8); 5] = [
 pub(super) fn parse(expression: &str) -> Result<Rule, Error> {
     match Vec::from_iter(expression.split_whitespace())[..] {
         ["@every", length] => parse_length(length),
-        ["@hourly"] => parse_fields(["0", "*", "*", "*", "*"]),
+        [name] if name.eq_ignore_ascii_case("@hourly") => parse_fields(["0", "*", "*", "*", "*"]),
         [name] if name.starts_with('@') => name.parse().map(|it: Cron| Rule::Cron(it.into())).map_err(|_| {
             Error::invalid_input(format!(
                 "`{}` is not a period; use @hourly, @daily, @weekly, @monthly, @yearly or a length \

@@ -136,7 +136,7 @@ if entry ~= '' then
   if (tonumber(ARGV[6]) or 0) > 0
       and not queued_us
       and redis.call('ZRANGE', queue, ARGV[6] - 1, ARGV[6] - 1)[1] then
-    return {holder or '', redis.call('PTTL', KEYS[1]), 1} -- The queue is full.
+    return {string.sub(holder or '', 1, 256), redis.call('PTTL', KEYS[1]), 1} -- The queue is full.
   end
   --#include fragments/join_queue.lua
 end
@@ -145,4 +145,5 @@ end
 if is_shared then
   return {redis.call('ZRANGEBYSCORE', KEYS[1], now_ms, '+inf', 'LIMIT', 0, 1)[1], -1}
 end
-return {holder, redis.call('PTTL', KEYS[1])}
+-- A foreign value can be too long for the client, and no token is.
+return {string.sub(holder, 1, 256), redis.call('PTTL', KEYS[1])}

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
+use std::time::Duration;
 use std::{fs, thread};
 
 use data_encoding::BASE64;
@@ -9,7 +10,7 @@ use tenure_blocking::{Config, Credentials, open_with};
 use tenure_support::clients::{ENDLESS, LONG, hold, is_refused};
 use tenure_support::servers::kubernetes::Server;
 use tenure_support::wait_until;
-use tenure_support::{Authority, Cut, Folder, Proxy, assert_in_time};
+use tenure_support::{Authority, Cut, Folder, Proxy, Side, assert_in_time, saved_on_windows};
 
 use crate::{
     allow_certificates, connect, leases, namespace, queued, try_connect, url_with_login,
@@ -42,6 +43,27 @@ fn mistakes_fail_at_once_and_name_their_cause() {
             "cannot be parsed",
         ),
         (good.replace(&login, "tokenFile: missing"), "?", "missing"),
+        (
+            good.replace(&login, r#"token: "hunter2\nb""#),
+            "?",
+            "line break",
+        ),
+        (
+            good.replace(&login, "tokenFile: /dev/zero"),
+            "?",
+            "more than 16384 KiB",
+        ),
+        (
+            good.replace("ca.crt", "/dev/zero"),
+            "?",
+            "more than 16384 KiB",
+        ),
+        (good.replace("ca.crt", "server.key"), "?", "in PEM format"),
+        (
+            good.replace(&login, &plugin.replace("/no/plugin", "'yes'")),
+            "?",
+            "more than 1024 KiB",
+        ),
         (
             good.replace(
                 &login,
@@ -266,11 +288,61 @@ fn login_plugin_is_not_needed_to_reconnect_and_its_output_stays_secret() {
 }
 
 #[test]
-fn token_file_may_end_with_a_line_break() {
+fn kubeconfig_and_its_files_work_as_windows_saves_them() {
     let namespace = namespace();
-    let token = fs::read_to_string(namespace.token_file()).unwrap();
-    fs::write(namespace.token_file(), token + "\r\n").unwrap();
-    assert!(hold(&connect(&namespace.url()), "job").is_held());
+    allow_certificates(&namespace);
+    let (server, name) = (&namespace.server, &namespace.name);
+    let read = |file: &str| fs::read_to_string(server.folder().join(file)).unwrap();
+    let (token, certificate) = (
+        format!("tokenFile: {name}.token"),
+        "client-certificate: client.pem, client-key: client.key",
+    );
+    let config = fs::read_to_string(namespace.kubeconfig(server.address())).unwrap();
+
+    for (form, login) in (0..4).flat_map(|form| [(form, &*token), (form, certificate)]) {
+        let folder = Folder::new().unwrap();
+        let save = |file: &str, text: &str| {
+            fs::write(folder.path().join(file), &saved_on_windows(text)[form]).unwrap()
+        };
+        for file in [
+            "ca.crt",
+            "client.pem",
+            "client.key",
+            &format!("{name}.token"),
+        ] {
+            save(file, &(read(file) + "\n"));
+        }
+        save("config", &config.replace(&token, login));
+        let url = format!(
+            "kubernetes://?kubeconfig={}/config",
+            folder.path().display()
+        );
+        hold(&connect(&url), "job").release().unwrap();
+    }
+}
+
+/// The proxy makes 3 pages take longer than the reply timeout.
+#[test]
+fn each_page_of_a_list_has_its_own_timeout() {
+    let namespace = namespace();
+    let lease = |number| {
+        format!(
+            "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: a{number}, namespace: {}}}}}",
+            namespace.name
+        )
+    };
+    namespace
+        .server
+        .apply(&Vec::from_iter((0..401).map(lease)).join("\n---\n"));
+    let proxy = Proxy::start(namespace.server.address()).unwrap();
+    let path = namespace.kubeconfig(proxy.addr());
+    let locks = connect(&format!(
+        "kubernetes://?reply_timeout=4s&kubeconfig={}",
+        path.display()
+    ));
+    let _lock = hold(&locks, "z");
+    proxy.delay(Side::ToClient, Duration::from_millis(1_500));
+    assert_eq!(locks.list("").unwrap().names.len(), 1);
 }
 
 #[test]
@@ -279,6 +351,7 @@ fn token_file_comes_before_a_token_unless_it_is_missing() {
     for login in [
         format!("token: stale, tokenFile: {}.token", namespace.name),
         "token: administrator, tokenFile: missing".into(),
+        r#"token: "administrator\n""#.into(),
     ] {
         connect(&url_with_login(&namespace, &login));
     }

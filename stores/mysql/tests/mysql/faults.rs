@@ -272,6 +272,31 @@ fn list_ignores_the_row_limit_of_the_server() {
 }
 
 #[test]
+fn list_reads_only_the_rows_of_its_prefix() {
+    on_both(|server| {
+        let locks = server.connect();
+        let _held = locks
+            .acquire_all((0..500).map(|number| format!("order:{number}")))
+            .unwrap();
+        let _job = locks.acquire("job:1").unwrap();
+        let rows_read = || {
+            let mut conn = mysql::Conn::new(server.url().as_str()).unwrap();
+            let status = mysql::prelude::Queryable::query_first(
+                &mut conn,
+                "show global status like 'Handler_read_next'",
+            );
+            status
+                .unwrap()
+                .map(|(_, count): (String, u32)| count)
+                .unwrap()
+        };
+        let before = rows_read();
+        assert_eq!(locks.list("job:").unwrap().names.len(), 1);
+        assert!(rows_read() - before < 250);
+    });
+}
+
+#[test]
 fn tables_without_row_locks_are_refused() {
     on_shared(|server| {
         server.sql(tenure_mysql::CREATE_TABLES);

@@ -5,6 +5,7 @@ mod batches;
 mod crashes;
 mod driver_errors;
 mod faults;
+mod files;
 mod hosts;
 mod leases;
 mod neighbours;
@@ -14,6 +15,7 @@ mod rebuilds;
 mod schemas;
 mod sessions;
 mod shared;
+mod slow_link;
 mod stalls;
 mod tenants;
 #[cfg(feature = "tls")]

@@ -379,3 +379,26 @@ fn store_info_describes_the_server() -> Outcome {
         Ok(())
     })
 }
+
+#[test]
+fn large_foreign_values_and_pages_fail_no_request() -> Outcome {
+    on_each_server(|server, client| {
+        let other = TestClient::connect(&format!("{}?prefix=", server.url()), "other")?;
+        client.set("big", &"a".repeat(40 << 20), None)?;
+        for request in [
+            other.locks().lock("big").fair(),
+            other.locks().lock("big").shared(),
+        ] {
+            let refused = other.wait(request.try_acquire())?;
+            assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
+        }
+
+        client.del("big")?;
+        for number in 0..200 {
+            client.set(&format!("{number}{}", "a".repeat(5_000)), "a", None)?;
+        }
+        let _held = other.wait(other.locks().acquire("job"))??;
+        assert_eq!(other.wait(other.locks().list(""))??.names.len(), 1);
+        Ok(())
+    })
+}

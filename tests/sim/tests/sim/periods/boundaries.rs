@@ -84,6 +84,7 @@ fn expression_for_every_hour_follows_real_time() {
         ),
         ("30 * * * *", "03-28T00:30+01 03-28T01:30+01 03-28T03:30+02"),
         ("@hourly", "10-31T01+02 10-31T02+02 10-31T02+01 10-31T03+01"),
+        ("@HOURLY", "10-31T01+02 10-31T02+02 10-31T02+01 10-31T03+01"),
         ("0 * 1 * *", "03-01T23+01 04-01T00+02 04-01T01+02"),
     ] {
         assert_boundaries(text, "Europe/Berlin", times);
