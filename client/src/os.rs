@@ -2,6 +2,7 @@
 
 pub(crate) mod host;
 pub(crate) mod input;
+pub(crate) mod printable;
 pub(crate) mod process;
 pub(crate) mod runtime;
 pub(crate) mod stand_in;

@@ -9,7 +9,6 @@ pub(crate) mod misuse;
 pub(crate) mod options;
 pub(crate) mod outcome;
 pub(crate) mod patience;
-pub(crate) mod printable;
 pub(crate) mod store_error;
 pub(crate) mod token;
 pub(crate) mod verb;

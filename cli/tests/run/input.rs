@@ -31,7 +31,7 @@ fn name_with_an_invisible_character_starts_no_job_but_can_be_inspected() {
             &["run", name, "true"][..],
             &["run", "job", "--also", name, "true"],
             &["lead", name, "true"],
-            &["schedule", name, "--every", "1h", "true"],
+            &["schedule", name, "--once-per", "1h", "true"],
         ] {
             let (status, text) = capped(&url, arguments.iter().copied());
             assert!(

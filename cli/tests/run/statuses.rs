@@ -282,11 +282,8 @@ fn errors_explain_which_durations_and_leases_are_valid() {
         let run = Tenure::without_store(arguments).env("XDG_STATE_HOME", markers.path("state"));
         stderr(&run.output())
     };
-    let text = run(&["run", "a", "--wait", "1h30m", "true"]);
-    assert!(
-        text.contains("one number and one unit: 30 (seconds)"),
-        "{text}"
-    );
+    let text = run(&["run", "a", "--wait", "soon", "true"]);
+    assert!(text.contains("a duration such as 250ms"), "{text}");
     let text = run(&["run", "a", "--lease", "0", "true"]);
     assert!(text.contains("use 20ms to 30d"), "{text}");
     let text = run(&["run", "a", "--events", "/no/such/file", "true"]);

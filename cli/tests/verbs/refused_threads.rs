@@ -114,7 +114,7 @@ fn status_is_71_if_the_system_refuses_a_thread_for_a_store_or_its_look_up() {
         for line in ["status a", "run a --wait forever true", "wait a"] {
             check_until(77, &url, line);
         }
-        check_until(69, &url, "doctor");
+        check_until(77, &url, "doctor");
     }
 }
 

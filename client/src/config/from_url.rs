@@ -215,12 +215,11 @@ mod tests {
             ("ca=", "`ca` no value"),
             ("cert=hunter2", "only one of cert and key"),
             ("key=hunter2", "only one of cert and key"),
-            ("reply_timeout=5", "ms, s or m"),
-            ("connect_timeout=hunter2", "ms, s or m"),
-            ("connect_timeout=-5s", "ms, s or m"),
+            ("reply_timeout=5", "such as 250ms"),
+            ("connect_timeout=hunter2", "such as 250ms"),
+            ("connect_timeout=-5s", "negative"),
             ("connect_timeout=1,5s", "comma"),
-            ("connect_timeout=5h", "ms, s or m"),
-            ("connect_timeout=99999999999s", "ms, s or m"),
+            ("connect_timeout=99999999999s", "1,000 years"),
         ] {
             let error = Config::from_url(&format!("rediss://h?{text}")).unwrap_err();
             let (shown, debug) = (error.to_string(), format!("{error:?}"));

@@ -16,9 +16,9 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use tenure_core::redis::NodeAddress;
 
 use crate::os::input::read_tls_file;
+use crate::os::printable::shown_path;
 use crate::os::runtime::{Endpoint, Stream};
 use crate::types::error::Error;
-use crate::types::printable::shown_path;
 use crate::types::store_error::StoreError;
 use crate::url::DatabaseUrl;
 use crate::url::settings::Settings;

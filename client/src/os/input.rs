@@ -81,7 +81,7 @@ pub fn read_tls_file(file: &Path) -> Result<Vec<u8>, String> {
     let unreadable = |error| {
         format!(
             "{} cannot be read: {error}",
-            crate::types::printable::shown_path(file)
+            crate::os::printable::shown_path(file)
         )
     };
     let bytes = InputLimits::FILE.read_file(file).map_err(unreadable)?;

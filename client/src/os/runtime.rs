@@ -232,7 +232,7 @@ impl fmt::Display for Endpoint {
         match self {
             Endpoint::Tcp { host, port } if host.contains(':') => write!(f, "[{host}]:{port}"),
             Endpoint::Tcp { host, port } => write!(f, "{host}:{port}"),
-            Endpoint::Unix { path } => f.write_str(&crate::types::printable::shown_path(path)),
+            Endpoint::Unix { path } => f.write_str(&crate::os::printable::shown_path(path)),
         }
     }
 }

@@ -61,7 +61,7 @@ mod tests {
             ("kubernetes://me:hunter2@shop", "from a kubeconfig"),
             ("kubernetes://Shop", "lower-case"),
             ("kubernetes:shop", "://NAMESPACE"),
-            ("kubernetes://a?max_clock_difference=5", "1m, or off"),
+            ("kubernetes://a?max_clock_difference=5", "1d, or off"),
             ("kubernetes://a?max_clock_difference=9999m", "a day"),
             ("kubernetes://a?token=hunter2", "kubeconfig, context"),
         ] {

@@ -8,8 +8,8 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
 use tenure_core::error::StoreFault;
 
+use crate::os::printable::shown_path;
 use crate::types::error::TlsError;
-use crate::types::printable::shown_path;
 use crate::types::store_error::StoreError;
 
 /// Two errors of the certificate parser, which rustls passes on without a type.

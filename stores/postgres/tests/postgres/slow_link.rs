@@ -23,13 +23,13 @@ fn replays_of_large_results_make_progress() {
             work(&lock)
         })
     };
-    let near = database.connect();
+    let url = |address| format!("postgres://tenure@{address}/{}", database.name);
+    let near = connect(&url(address), "tls=off").unwrap();
     (0..40).for_each(|number| drop(once(&near, number).unwrap()));
 
     let link = Proxy::start(address).unwrap();
     link.filter(|| Arc::new(|_, bytes| thread::sleep(Duration::from_micros(bytes.len() as u64))));
-    let url = format!("postgres://tenure@{}/{}", link.addr(), database.name);
-    let far = connect(&url, "tls=off&reply_timeout=2s").unwrap();
+    let far = connect(&url(link.addr()), "tls=off&reply_timeout=2s").unwrap();
     wait_until("all get their results in one round", || {
         thread::scope(|scope| {
             let (once, far) = (&once, &far);

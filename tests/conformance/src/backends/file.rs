@@ -79,7 +79,9 @@ impl Backend for InFile {
             Some(ttl) => format!("{NOW} + {}", ttl.as_millis()),
             None => i64::MAX.to_string(),
         };
-        let put = format!("insert or replace into tenure_locks values (?1, ?2, {until})");
+        let put = format!(
+            "insert or replace into tenure_locks (key, value, until_ms) values (?1, ?2, {until})"
+        );
         let values = params![key.as_bytes(), value.as_bytes()];
         self.connect()?.execute(&put, values)?;
         Ok(())
