@@ -20,9 +20,6 @@ pub(crate) struct LockStatus<'a> {
 /// The column headings for [`LockStatus::table_row`].
 pub(crate) const HEADINGS: [&str; 6] = ["NAME", "HOLDER", "HELD FOR", "EXPIRES IN", "FENCE", ""];
 
-/// Redis and Valkey report at most this many holders.
-const MAX_LISTED: usize = 100;
-
 /// Whether a lock is free or taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Availability {
@@ -84,6 +81,9 @@ impl LockStatus<'_> {
         for (index, other_label) in (1..).zip(&inspection.others) {
             add_line("", &describe_holder(index, Some(other_label)));
         }
+        if inspection.has_more_holders {
+            add_line("", "and more holders");
+        }
 
         if let Some(since) = inspection.since {
             let ago = format_duration(since.elapsed().unwrap_or_default());
@@ -102,9 +102,8 @@ impl LockStatus<'_> {
         }
 
         if let Some(limit) = inspection.limit {
-            // A full list may have been cut, so its length is only a lower bound.
             let used = inspection.others.len() + 1;
-            let used = if used == MAX_LISTED && limit as usize > used {
+            let used = if inspection.has_more_holders {
                 format!("at least {used}")
             } else {
                 used.to_string()
@@ -119,6 +118,9 @@ impl LockStatus<'_> {
                 .unwrap_or_default();
             let key = if index == 0 { "Waiting:" } else { "" };
             add_line(key, &format!("{}{waited}", readable_label(Some(label))));
+        }
+        if inspection.has_more_waiters {
+            add_line("", "and more waiters");
         }
 
         for warning in &inspection.warnings {
@@ -202,6 +204,15 @@ impl LockStatus<'_> {
             json.insert("waiters".into(), waiters.collect());
         }
 
+        let cuts = [
+            ("more_holders", inspection.has_more_holders),
+            ("more_waiters", inspection.has_more_waiters),
+        ];
+        json.extend(
+            cuts.into_iter()
+                .filter(|it| it.1)
+                .map(|(name, _)| (name.into(), true.into())),
+        );
         json.insert("you".into(), self.is_held_by_enclosing_tenure_run().into());
         let warnings = inspection
             .warnings

@@ -293,8 +293,8 @@ impl Lease {
         self.valid_until().is_some_and(|end| now < end)
     }
 
-    /// Returns the time at which the lock is lost unless its lease is renewed. Returns `None` if
-    /// the lock is not held.
+    /// Returns the end of the lock's validity, or `None` if the lock is not held. Without a renewal,
+    /// the lock is reported as lost earlier, at the start of the stop window.
     pub fn valid_until(&self) -> Option<Tick> {
         let is_held = self.state.is_held() && self.hold()?.key_loss.is_none();
         if !is_held {

@@ -64,6 +64,8 @@ impl MemoryStore {
         let mut released_key = None;
         let reply = match queries.step(id)? {
             QueryStep::Read { keys } => self.read(unix_us, keys),
+            // Only the driver for Redis starts this step.
+            QueryStep::Data(_) => return None,
             QueryStep::Scan { start, .. } => self.scan(unix_us, start),
             // This store has no settings to report.
             QueryStep::Eviction { .. } => QueryReply::Eviction(Eviction::default()),

@@ -39,6 +39,7 @@
 //! ```
 
 mod answer;
+mod data;
 mod list;
 mod results;
 
@@ -49,12 +50,13 @@ use core::fmt;
 use core::time::Duration;
 
 use crate::error::{ConfigError, ConnectionFault, Failure};
-use crate::leases::ErrorReport;
+use crate::leases::{ErrorReport, LeaseId};
 use crate::names::Names;
 use crate::record::{KeyInfo, QueueInfo};
 use crate::store::{Bytes, ErrorText};
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
+pub use data::DataArgs;
 use list::ListProgress;
 pub(crate) use list::ListedServers;
 pub use results::{EvictedKeys, Eviction, ResultArgs, ResultChange};
@@ -150,6 +152,8 @@ pub enum QueryStep {
         /// A key of that server.
         key: Bytes,
     },
+    /// Write or read the caller's own data. Only the [`Driver`](crate::Driver) starts this step.
+    Data(DataArgs),
 }
 
 impl QueryStep {
@@ -162,6 +166,7 @@ impl QueryStep {
             QueryStep::Read { .. }
             | QueryStep::Scan { .. }
             | QueryStep::StoreInfo
+            | QueryStep::Data(_)
             | QueryStep::Eviction { .. } => false,
         }
     }
@@ -248,6 +253,7 @@ pub(crate) struct PartialQueryReply {
     /// The clock of the server, as Unix time in milliseconds. 0 if it is unknown.
     pub(crate) now_ms: u64,
     pub(crate) queue: QueueInfo,
+    pub(crate) has_more_waiters: bool,
     pub(crate) facts: StoreFacts,
     pub(crate) evicted_keys: Option<EvictedKeys>,
 }
@@ -279,6 +285,8 @@ pub struct Queries {
     last_id: u64,
     /// The reason why there is no connection to the store.
     connection_error: Option<ErrorReport>,
+    /// The locks of the fenced writes that have ended, until the table of leases is told.
+    pub(crate) ended_writes: Vec<LeaseId>,
 }
 
 impl Queries {
@@ -295,6 +303,7 @@ impl Queries {
             timeout,
             last_id: 0,
             connection_error: None,
+            ended_writes: Vec::new(),
         }
     }
 
@@ -417,7 +426,14 @@ impl Queries {
                 change: change.clone(),
             }),
         };
+        Ok(self.start_step(now, step, list))
+    }
 
+    pub(crate) fn start_data_step(&mut self, now: Tick, args: DataArgs) -> QueryId {
+        self.start_step(now, QueryStep::Data(args), None)
+    }
+
+    fn start_step(&mut self, now: Tick, step: QueryStep, list: Option<ListProgress>) -> QueryId {
         // Without a connection, nobody takes queries, so each one would leave its id behind.
         if self.ready_queries.len() > 2 * self.pending.len() {
             self.ready_queries
@@ -438,7 +454,7 @@ impl Queries {
         self.pending.insert(id, pending);
         self.deadlines.insert((deadline, id));
         self.ready_queries.push_back(id);
-        Ok(id)
+        id
     }
 
     /// Cancels a query. Set `unsent` to `true` if no byte of the query's current step has been
@@ -546,6 +562,9 @@ impl Queries {
         if maybe_executed && pending.step.is_forced() {
             return self.finish_with_error(id, Failure::OutcomeUnknown, ErrorText::default());
         }
+        if let QueryStep::Data(args) = &mut pending.step {
+            args.may_have_run |= maybe_executed;
+        }
         if let Some(list) = &mut pending.list {
             if list.restart_count == MAX_RESTARTS {
                 return self.finish_with_error(
@@ -622,6 +641,13 @@ impl Queries {
             .is_some_and(|pending| pending.is_sent && !unsent && pending.step.is_forced())
     }
 
+    /// Whether the query changes something, so that it must not reach the server late.
+    pub(crate) fn is_unanswered_change(&self, id: QueryId) -> bool {
+        let is_write =
+            matches!(self.step(id), Some(QueryStep::Data(args)) if args.writer.is_some());
+        is_write || self.is_unanswered_force_release(id, false)
+    }
+
     fn key_of(&self, name: &[u8]) -> Result<Bytes, ConfigError> {
         let mut key = Vec::new();
         self.names.write_key(name, &mut key).map(|()| key.into())
@@ -633,11 +659,13 @@ impl Queries {
         if let Some(pending) = self.pending.get_mut(&id) {
             pending.is_sent = false;
             pending.partial_reply = PartialQueryReply::default();
-            self.ready_queries.push_back(id);
+            // A write that is sent again must stay ahead of later ones.
+            let position = self.ready_queries.partition_point(|other| *other < id);
+            self.ready_queries.insert(position, id);
         }
     }
 
-    fn finish(&mut self, id: QueryId, result: Result<Answer, ErrorReport>) {
+    pub(crate) fn finish(&mut self, id: QueryId, result: Result<Answer, ErrorReport>) {
         let pending = self.remove_pending_query(id);
         if pending.is_some_and(|pending| !pending.is_cancelled) {
             self.results.push_back(QueryResult { id, result });
@@ -647,6 +675,9 @@ impl Queries {
     fn remove_pending_query(&mut self, id: QueryId) -> Option<ActiveQuery> {
         let pending = self.pending.remove(&id)?;
         self.deadlines.remove(&(pending.deadline, id));
+        if let QueryStep::Data(args) = &pending.step {
+            self.ended_writes.extend(args.writer);
+        }
         Some(pending)
     }
 }

@@ -5,6 +5,7 @@
 mod postgres;
 
 use tenure::DatabaseUrl;
+use tenure_client::internal::config_without_connection;
 
 use crate::exit::{self, ExitError};
 use crate::print::print;
@@ -25,7 +26,7 @@ pub(crate) struct SchemaArgs {
 }
 
 pub(crate) fn schema(args: &SchemaArgs) -> Result<u8, ExitError> {
-    let store = SelectedStore::from_args_or_settings(&args.store)?;
+    let store = SelectedStore::from_args_or_settings(&args.store, config_without_connection)?;
     let database = store.as_ref().and_then(|store| store.config().database());
     let database = database.filter(|url| !url.has_session_locks());
     let text = match database.map(DatabaseUrl::kind) {

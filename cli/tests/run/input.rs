@@ -89,6 +89,19 @@ fn options_and_urls_have_the_same_durations() {
     }
 }
 
+/// Its output goes to psql, for which these variables are set.
+#[test]
+fn schema_ignores_the_variables_that_protect_a_connection() {
+    let schema = Tenure::without_store(&["schema", "--store", "postgres://?schema=public"]);
+    assert_eq!(
+        schema
+            .env("PGSERVICE", "shop")
+            .env("PGREQUIREAUTH", "gss")
+            .code(),
+        Some(0)
+    );
+}
+
 #[test]
 fn store_file_works_as_windows_saves_it() {
     let (redis, files) = (Redis::start(), MarkerFiles::new());

@@ -665,6 +665,9 @@ fn user_from_whom_row_level_security_hides_rows_is_refused() {
     on_each_table("create policy none on TABLE as restrictive using (false)");
     assert_advises_policy("status held", 77);
     on_each_table("drop policy none on TABLE");
+    on_each_table("create policy none on TABLE as restrictive for delete using (false)");
+    assert_advises_policy("forget job", 77);
+    on_each_table("drop policy none on TABLE");
 
     administrator.run("revoke select on pg_policy from public");
     assert_healthy("monitor");

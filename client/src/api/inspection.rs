@@ -46,19 +46,22 @@ pub struct Inspection {
     /// [minimum hold time](crate::LockOptions::min_hold) ends.
     pub released_early: bool,
     /// If the lock is [shared](crate::LockOptions::shared): the labels of all holders except the
-    /// one in `label`. On Redis and Valkey, the client reads at most 100 holders.
+    /// one in `label`.
     pub others: Vec<Box<str>>,
     /// The time at which each holder in [`others`](Inspection::others) got the lock, by that
     /// holder's own clock. Both vectors have the same order.
     pub others_since: Vec<Option<SystemTime>>,
     /// The labels of the clients in the lock's queue, the next one first. Only requests for a
     /// [fair](crate::LockOptions::fair) or shared lease join the queue: the store does not know
-    /// other waiters. On Redis and Valkey, the client reads at most 100 of them. Always empty in a
-    /// [`Listed`].
+    /// other waiters. Always empty in a [`Listed`].
     pub waiters: Vec<Box<str>>,
     /// The time at which each client in [`waiters`](Inspection::waiters) requested the lock, by
     /// that client's own clock.
     pub waiters_since: Vec<Option<SystemTime>>,
+    /// Whether the lock has more holders than are listed. Redis and Valkey report at most 100.
+    pub has_more_holders: bool,
+    /// The same for the waiters.
+    pub has_more_waiters: bool,
     /// How many clients may hold the lock: the lowest [limit](crate::LockOptions::limit) among its
     /// holders. `None` if the lock is exclusive or has no limit, and always in a [`Listed`].
     pub limit: Option<u32>,
@@ -187,6 +190,8 @@ impl From<queries::LockInfo> for Inspection {
             others_since,
             waiters,
             waiters_since,
+            has_more_holders: info.has_more_holders,
+            has_more_waiters: info.has_more_waiters,
             limit: info.limit,
             warnings: info.warnings,
         }
@@ -321,6 +326,8 @@ mod tests {
     #[test]
     fn debug_output_of_a_list_shows_readable_names() {
         let inspection = Inspection {
+            has_more_holders: false,
+            has_more_waiters: false,
             label: None,
             since: None,
             remaining: None,
@@ -348,6 +355,8 @@ mod tests {
     #[test]
     fn inspection_text_shows_the_holder_and_all_warnings() {
         let inspection = Inspection {
+            has_more_holders: false,
+            has_more_waiters: false,
             label: None,
             since: None,
             remaining: None,

@@ -1,10 +1,14 @@
 //! Polls the work under a lock, in a way that lets a simulated pause hit it.
 
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tenure_core::time::Tick;
 
 use crate::api::lock::Held;
 use crate::api::locks::Timeout;
 use crate::api::work_scope::as_work_of;
+use crate::os::runtime::LockedTime;
 use crate::types::debug::opaque_debug;
 
 /// Checks for a loss before each poll of the work. This crate and `tenure-http` poll all work
@@ -14,8 +18,14 @@ use crate::types::debug::opaque_debug;
 pub struct WorkPoller {
     /// How many simulated pauses had begun at the last poll.
     known_pauses: Option<u32>,
-    /// Delays the first step, so that a simulated pause can begin before it.
-    start: Option<Box<Timeout>>,
+    start: Option<Box<Start>>,
+}
+
+/// The first step of simulated work.
+enum Start {
+    /// It is delayed, so that a pause can begin before it.
+    After(Timeout),
+    At(Tick),
 }
 
 opaque_debug! { WorkPoller }
@@ -24,10 +34,14 @@ impl WorkPoller {
     /// Call this just before the first poll.
     #[inline]
     pub fn new(lock: &Held) -> WorkPoller {
-        let delay = (lock.handle.ops().ok()).and_then(|it| it.simulated_start_delay());
+        let delay = lock.handle.ops().ok().and_then(|ops| {
+            let delay = ops.simulated_start_delay()?;
+            ops.note_locked_time(lock.name(), LockedTime::Work(Duration::ZERO));
+            Some(delay)
+        });
         WorkPoller {
             known_pauses: None,
-            start: delay.map(|delay| Box::new(Timeout::new(&lock.handle, delay))),
+            start: delay.map(|delay| Box::new(Start::After(Timeout::new(&lock.handle, delay)))),
         }
     }
 
@@ -44,6 +58,10 @@ impl WorkPoller {
         if let Ok(ops) = lock.handle.ops() {
             let pauses = ready!(ops.poll_running(cx));
             was_paused = (self.known_pauses.replace(pauses)).is_some_and(|known| known != pauses);
+            if let Some(Start::At(start)) = self.start.as_deref() {
+                let time = lock.handle.now().saturating_since(*start);
+                ops.note_locked_time(lock.name(), LockedTime::Work(time));
+            }
         }
 
         // A real pause can begin between the check and the poll of the work. A simulated one begins
@@ -54,9 +72,11 @@ impl WorkPoller {
             return Poll::Ready(Err(loss));
         }
 
-        if let Some(timeout) = &mut self.start {
-            ready!(timeout.poll(cx));
-            self.start = None;
+        if let Some(start) = self.start.as_deref_mut() {
+            if let Start::After(timeout) = start {
+                ready!(timeout.poll(cx));
+                *start = Start::At(lock.handle.now());
+            }
         }
         let output = ready!(as_work_of(lock, || work(cx)));
         // A pause between two frames of a body has hit no work.

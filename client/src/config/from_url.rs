@@ -113,7 +113,7 @@ impl Config {
         Config::of(Url::parse_for(kind, url)?).map_err(Error::invalid_input)
     }
 
-    fn of(Url { location, settings }: Url) -> Result<Config, String> {
+    pub(crate) fn of(Url { location, settings }: Url) -> Result<Config, String> {
         let mut config = Config::new(location);
 
         // Only Redis and Valkey have an endpoint. A database gets its login from its own URL.

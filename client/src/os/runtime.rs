@@ -134,6 +134,19 @@ pub trait Runtime: Send + Sync + 'static {
     fn simulated_start_delay(&self) -> Option<Duration> {
         None
     }
+
+    /// Tells `tenure-sim` how much time has passed under a lock. Not stable.
+    #[doc(hidden)]
+    fn note_locked_time(&self, _name: &[u8], _time: LockedTime) {}
+}
+
+/// Time that has passed under a lock.
+#[derive(Clone, Copy, Debug)]
+pub enum LockedTime {
+    /// Since the first poll of work that the client runs.
+    Work(Duration),
+    /// From the grant to the start of the release. Around such work, this includes round trips.
+    Hold(Duration),
 }
 
 /// An open connection to a server.

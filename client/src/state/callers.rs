@@ -24,7 +24,7 @@ use super::observer_events::{LockChange, report_request_start};
 use super::watchers::{self, WatcherId};
 use super::{Shared, without_blocking};
 use crate::observers::observer::LockDetails;
-use crate::os::runtime::Runtime;
+use crate::os::runtime::{LockedTime, Runtime};
 use crate::types::error::Error;
 use crate::types::options::LockOptions;
 use crate::types::token::OwnerToken;
@@ -236,6 +236,10 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
 
     fn simulated_start_delay(&self) -> Option<Duration> {
         self.runtime.simulated_start_delay()
+    }
+
+    fn note_locked_time(&self, name: &[u8], time: LockedTime) {
+        self.runtime.note_locked_time(name, time);
     }
 
     fn now(&self) -> Tick {

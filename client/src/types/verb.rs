@@ -178,6 +178,32 @@ impl LockOptions {
         }
     }
 
+    /// Returns the name of an option that is set, and that changes a lock.
+    pub(crate) fn first_beyond_lease_and_wait(&self) -> Option<&'static str> {
+        let options = [
+            ("fenced", self.is_fenced || self.fence_above.is_some()),
+            ("replicas", self.replicas.is_some() || self.is_on_disk),
+            ("min_hold", self.min_hold.is_some()),
+            ("max_hold", self.max_hold.is_some()),
+            ("time_limit", self.time_limit.is_some()),
+            ("limit", self.limit.is_some()),
+            ("shared", self.is_shared),
+            ("max_waiters", self.max_waiters.is_some()),
+            ("waiter_lease", self.waiter_lease.is_some()),
+            ("fair", self.is_fair),
+            ("margin", self.margin.is_some()),
+            ("renew_every", self.renew_every.is_some()),
+            ("give_up_after", self.give_up_after.is_some()),
+            ("reply_timeout", self.reply_timeout.is_some()),
+            ("no_renew", self.never_renews),
+            ("rotate_token", self.rotates_token),
+            ("at_most_once", self.is_at_most_once),
+        ];
+        options
+            .into_iter()
+            .find_map(|(name, is_set)| is_set.then_some(name))
+    }
+
     fn forget_what_weakens(&mut self) {
         (self.is_shared, self.limit, self.never_renews) = (false, None, false);
     }

@@ -143,6 +143,17 @@ mod tests {
                 None
             );
         }
+        let both = [
+            ("PGGSSENCMODE", "require"),
+            ("PGSSLMINPROTOCOLVERSION", "TLSv1.3"),
+        ];
+        assert_eq!(
+            refusal(
+                "postgres://h?gssencmode=disable&ssl_min_protocol_version=TLSv1.2",
+                &both
+            ),
+            None
+        );
         // Without a file of authorities, libpq reads no such list.
         assert_eq!(
             refusal("postgres://h", &[("PGSSLCRL", env!("CARGO_MANIFEST_DIR"))]),

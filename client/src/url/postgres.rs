@@ -58,6 +58,14 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     let follows_libpq = settings.get("tls").is_none();
     resolve_tls(&mut settings, &variable)?;
     if follows_libpq {
+        // As in libpq, a parameter replaces its variable.
+        let is_replaced = |name: &str| {
+            parts
+                .pairs
+                .iter()
+                .any(|it| parameters::is_listed(&name["PG".len()..], &it.name))
+        };
+        let variable = |name: &str| variable(name).filter(|_| !is_replaced(name));
         libpq::refuse_the_rest(&settings, &hosts, &variable)?;
     }
     select_locks(&mut settings)?;

@@ -95,3 +95,9 @@ fn unreadable(name: &[u8]) -> Error {
         name.escape_ascii()
     ))
 }
+
+/// Returns whether a name or a key belongs to one of the locks that keep the history.
+pub fn is_history_lock(name: &[u8]) -> bool {
+    let index = index::PREFIX.as_bytes();
+    name.ends_with(runs::SUFFIX) || name.windows(index.len()).any(|part| part == index)
+}

@@ -47,6 +47,11 @@ impl State {
     pub const fn is_held(self) -> bool {
         matches!(self, State::Held | State::Renewing | State::Checking)
     }
+
+    /// Returns whether the request has neither got its lock nor ended.
+    pub(crate) const fn is_acquiring(self) -> bool {
+        (self as u8) < State::Held as u8
+    }
 }
 
 /// An input to the state machine of a lock request. The current state and the input together

@@ -28,6 +28,10 @@ pub enum Answer {
     ResultChanged(bool),
     /// Whether the server evicts keys.
     Eviction(super::Eviction),
+    /// The result of a [fenced write](crate::Driver::fenced_write).
+    Written(crate::fence::WriteResult),
+    /// The value of the [last fenced write](crate::Driver::fenced_read). `None` if there was none.
+    Value(Option<Bytes>),
 }
 
 /// Information about the key of a lock.
@@ -53,6 +57,10 @@ pub struct LockInfo {
     /// The waiters in the queue, the next one first. Each entry is the waiter's `label` and its
     /// `requested_at_ms`. Empty in a list.
     pub waiters: Vec<(Box<str>, Option<u64>)>,
+    /// Whether the list of holders was cut. Redis and Valkey report at most 100.
+    pub has_more_holders: bool,
+    /// The same for the waiters.
+    pub has_more_waiters: bool,
     /// The lowest limit among the holders. `None` if the lock is exclusive or has no limit, and in
     /// a list.
     pub limit: Option<u32>,

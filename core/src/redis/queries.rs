@@ -5,7 +5,7 @@ use super::node::withdraw;
 use super::query_hooks::QueryHooks;
 use crate::commands::QueryExchange;
 use crate::error::ConfigError;
-use crate::queries::{Queries, Query, QueryId};
+use crate::queries::{DataArgs, Queries, Query, QueryId};
 use crate::time::Tick;
 
 const HOOKS: QueryHooks = QueryHooks {
@@ -63,6 +63,11 @@ impl RedisClient {
         Ok(id)
     }
 
+    pub(crate) fn start_data_step(&mut self, now: Tick, args: DataArgs) -> QueryId {
+        self.tables.query_hooks = &HOOKS;
+        self.tables.queries.start_data_step(now, args)
+    }
+
     /// Cancels a query. The client reports no result for it. A cancelled `ForceRelease` or
     /// `ReleaseByToken` query may still release the lock if the client has already started to send
     /// the command.
@@ -79,6 +84,10 @@ impl RedisClient {
     fn handle_query_timeouts(&mut self, now: Tick) {
         let (queries, withdraw) = self.queries_and_withdrawal();
         queries.handle_timeout(now, withdraw);
+        // The driver comes here in each step, after the replies and before its commands.
+        while let Some(writer) = self.tables.queries.ended_writes.pop() {
+            self.tables.leases.end_write(now, writer);
+        }
     }
 
     /// Returns the queries, and a function that keeps a step from being sent. That function returns

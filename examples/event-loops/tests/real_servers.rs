@@ -1,12 +1,14 @@
 //! Runs the example programs against real servers, and checks their output and the keys on the
 //! server.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tenure_support::assert_in_time;
 use tenure_support::servers::redis::faults::ServerFault;
 use tenure_support::{
@@ -382,5 +384,49 @@ fn cluster_holds_leases_on_every_primary() -> Outcome {
         acquired.push(node.client()?.calls("set")?);
     }
     assert!(acquired.iter().all(|count| *count > 0), "{acquired:?}");
+    Ok(())
+}
+
+/// The server's own log of the writes shows whether an earlier owner has written after a later one.
+#[test]
+fn shards_have_one_owner_through_a_kill_a_pause_and_a_drain() -> Outcome {
+    let server = Server::start(ServerVersion::selected()[0], &[])?;
+    let monitor = server.monitor()?;
+    let start = |name| Program::start(env!("CARGO_BIN_EXE_shards"), &[&server.url(), name]);
+    let signal =
+        |program: &Program, signal| tenure_support::process::signal(program.child.id(), signal);
+    let wait_until_shared_by = |programs: &[&Program]| {
+        programs
+            .iter()
+            .for_each(|it| it.lines.try_iter().for_each(drop));
+        let mut owners = BTreeMap::new();
+        wait_until("each shard has an owner, and each program a shard", || {
+            for (owner, program) in programs.iter().enumerate() {
+                let shard = |line: String| (line.split(' ').nth(1).unwrap().to_owned(), owner);
+                owners.extend(program.lines.try_iter().map(shard));
+            }
+            owners.len() == 16 && BTreeSet::from_iter(owners.values()).len() == programs.len()
+        });
+    };
+
+    let (a, b, c) = (start("a")?, start("b")?, start("c")?);
+    wait_until_shared_by(&[&a, &b, &c]);
+    drop(a);
+    wait_until_shared_by(&[&b, &c]);
+    signal(&b, Signal::STOP);
+    wait_until_shared_by(&[&c]);
+    signal(&b, Signal::CONT);
+    wait_until_shared_by(&[&b, &c]);
+    assert_eq!(c.end()?, 0);
+    wait_until_shared_by(&[&b]);
+    assert_eq!(b.end()?, 0);
+
+    let mut last = BTreeMap::new();
+    for write in monitor.commands().iter().filter(|it| it.name() == "HSET") {
+        let new: (u64, u64) = (write.arg(3).parse()?, write.arg(5).parse()?);
+        let old = last.insert(write.arg(1), new).unwrap_or_default();
+        assert!(old.0 <= new.0 && old.1 <= new.1, "{old:?} before {new:?}");
+    }
+    assert!(!last.is_empty());
     Ok(())
 }

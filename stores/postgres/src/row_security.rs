@@ -8,15 +8,18 @@ use crate::table::PostgresTable;
 
 const RESULTS: &str = "tenure_results";
 
-/// Selects the tables without a policy that lets this user read all rows, or with one that restricts
-/// them. The role 0 is `public`.
-const HIDDEN_TABLES: &str = "select name::text
-    from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results']) name, lateral (
+/// Selects the tables without a policy that lets this user read, update and delete all rows, or with
+/// one that restricts them. The role 0 is `public`.
+const HIDDEN_TABLES: &str = "select distinct name::text
+    from unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results']) name,
+      unnest(array['r', 'w', 'd']) command, lateral (
       select bool_or(polpermissive and condition = 'true') admits, bool_or(not polpermissive and condition <> 'true') restricts
       from pg_policy, pg_get_expr(polqual, polrelid) condition
-      where polrelid = to_regclass(name) and polcmd in ('*', 'r')
+      where polrelid = to_regclass(name) and polcmd::text in ('*', command)
         and exists (select from unnest(polroles) id where id = 0 or pg_has_role(nullif(id, 0), 'usage'))) policies
-    where row_security_active(to_regclass(name)::oid) and (admits is not true or restricts) order by name";
+    where row_security_active(to_regclass(name)::oid) and (admits is not true or restricts)
+      and has_table_privilege(to_regclass(name), case command when 'r' then 'select' when 'w' then 'update' else 'delete' end)
+    order by 1";
 
 /// Returns nothing for a user who may not read the policies, because nothing is known then.
 pub(crate) fn hidden_tables(table: &PostgresTable<'_>) -> Result<Vec<String>, PostgresError> {

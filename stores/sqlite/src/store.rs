@@ -281,10 +281,13 @@ impl Engine for Sqlite {
             .inspect_err(|error| self.open_error = Some(error.clone()))?;
         let stamps = self
             .table
-            .add_stamps(&file.conn)
+            .add_stamps(&file.conn, self.creates_file)
             .map_err(|error| error::of(&error, &self.path));
         stamps.inspect_err(|error| self.open_error = Some(error.clone()))?;
         let version = version(&file.conn).map_err(|error| error::of(&error, &self.path))?;
+        let _ = self
+            .table
+            .limit_leases_of_other_boots(&file.conn, self.now());
         let _ = sweep(&file.conn, &self.table, self.now());
         disk::extend_file(&file.conn, &self.path).map_err(|error| error::of(&error, &self.path))?;
         self.open = Some(Open {

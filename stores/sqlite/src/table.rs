@@ -131,7 +131,7 @@ impl SqliteTable {
 
     /// Adds the columns of stamps to Tenure's own tables, and uses them. Older clients leave them
     /// empty. On a full disk, locks work without them. Fails only if the file is busy.
-    pub(crate) fn add_stamps(&mut self, conn: &Connection) -> Result<()> {
+    pub(crate) fn add_stamps(&mut self, conn: &Connection, may_alter: bool) -> Result<()> {
         if self.is_dotnet() {
             return Ok(());
         }
@@ -148,7 +148,7 @@ impl SqliteTable {
         *self = match conn
             .prepare_cached(&stamped.load)
             .map(drop)
-            .or_else(|_| add())
+            .or_else(|error| if may_alter { add() } else { Err(error) })
         {
             Ok(()) => stamped,
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
@@ -156,6 +156,35 @@ impl SqliteTable {
             }
             Err(_) => SqliteTable::own(),
         };
+        Ok(())
+    }
+
+    /// Saves that a lease from another boot ends within its length. Otherwise that time would begin
+    /// again at each read, and a client that only waits would never see it end.
+    pub(crate) fn limit_leases_of_other_boots(&self, conn: &Connection, now: Now) -> Result<()> {
+        let Some(clocks) = now.clocks.filter(|_| self.has_stamps) else {
+            return Ok(());
+        };
+        for table in ["tenure_locks", "tenure_holders"] {
+            let rows = "where boot <> ?1 and until_ms > ?2 + lease_ms + 1000";
+            let values = params![clocks.boot, now.ms];
+            if one(
+                conn,
+                &format!("select 1 from {table} {rows}"),
+                values,
+                |_| Ok(()),
+            )?
+            .is_some()
+            {
+                // The time is read again, because the update may have to wait for a writer.
+                let end = "cast(unixepoch('subsec') * 1000 as integer) + lease_ms + 1";
+                run(
+                    conn,
+                    &format!("update {table} set until_ms = min(until_ms, {end}) {rows}"),
+                    values,
+                )?;
+            }
+        }
         Ok(())
     }
 

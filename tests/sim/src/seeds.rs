@@ -4,6 +4,8 @@
 //! failure needs, with one `trial` for each set of faults that it leaves out.
 
 #[cfg(feature = "tokio")]
+pub(crate) mod evidence;
+#[cfg(feature = "tokio")]
 pub(crate) mod shrink;
 pub(crate) mod timeline;
 #[cfg(feature = "tokio")]
@@ -41,15 +43,9 @@ thread_local! {
 /// ```
 #[track_caller]
 pub fn check_seeds(seeds: impl IntoIterator<Item = u64>, mut test: impl FnMut(u64)) {
-    if let Some(Failure {
-        seed,
-        cause,
-        timeline,
-        ..
-    }) = first_failure(seeds, &mut test)
-    {
-        let report = timeline.map(|it| it.report()).unwrap_or_default();
-        fail(seed, &cause, &report);
+    if let Some(failure) = first_failure(seeds, &mut test) {
+        let report = failure.timeline.as_ref().map(Timeline::report);
+        fail(&failure, &report.unwrap_or_default());
     }
 }
 
@@ -69,10 +65,15 @@ pub(crate) fn first_failure(
     seeds: impl IntoIterator<Item = u64>,
     mut test: impl FnMut(u64),
 ) -> Option<Failure> {
-    match chosen_seed() {
-        Some(seed) => try_seed(seed.parse().expect("TENURE_SEED must be a number"), test),
+    let chosen = chosen_seed().map(|seed| seed.parse().expect("TENURE_SEED must be a number"));
+    let run = || match chosen {
+        Some(seed) => try_seed(seed, test),
         None => seeds.into_iter().find_map(|seed| try_seed(seed, &mut test)),
-    }
+    };
+    #[cfg(feature = "tokio")]
+    return evidence::judge_together(run);
+    #[cfg(not(feature = "tokio"))]
+    run()
 }
 
 pub(crate) fn try_seed(seed: u64, test: impl FnOnce(u64)) -> Option<Failure> {
@@ -91,6 +92,21 @@ pub(crate) fn try_seed(seed: u64, test: impl FnOnce(u64)) -> Option<Failure> {
 }
 
 #[track_caller]
-pub(crate) fn fail(seed: u64, cause: &str, report: &str) -> ! {
-    panic!("seed {seed} failed: {cause}\n{report}To repeat this run, set TENURE_SEED={seed}");
+pub(crate) fn fail(failure: &Failure, report: &str) -> ! {
+    let Failure {
+        seed,
+        cause,
+        timeline,
+        ..
+    } = failure;
+    let advice = if timeline
+        .as_ref()
+        .is_some_and(Timeline::has_unseeded_choices)
+    {
+        "Tokio's choices in `select!` and `watch` follow the seed only with \
+         RUSTFLAGS=\"--cfg tokio_unstable\". To try this seed again"
+    } else {
+        "To repeat this run"
+    };
+    panic!("seed {seed} failed: {cause}\n{report}{advice}, set TENURE_SEED={seed}");
 }

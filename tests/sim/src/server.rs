@@ -72,8 +72,8 @@ pub struct Server {
     pub(crate) started: Tick,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) role: Role,
-    /// The shortest lease for which a client has asked.
-    pub(crate) shortest_lease_ms: Option<u64>,
+    /// The longest lease for which a client has asked.
+    pub(crate) longest_lease_ms: Option<u64>,
 }
 
 pub(crate) enum Role {
@@ -125,9 +125,13 @@ pub struct Executed {
 
 impl Server {
     /// Notes the argument of a command that has the lease in milliseconds.
-    fn note_lease(&mut self, ms: Option<&Vec<u8>>) {
+    fn note_lease(&mut self, key: Option<&Vec<u8>>, ms: Option<&Vec<u8>>) {
+        // The user does not choose the lease of these.
+        if key.is_some_and(|key| tenure_client::internal::is_history_lock(key)) {
+            return;
+        }
         let ms = ms.and_then(|ms| str::from_utf8(ms).ok()?.parse().ok());
-        self.shortest_lease_ms = self.shortest_lease_ms.into_iter().chain(ms).min();
+        self.longest_lease_ms = self.longest_lease_ms.max(ms);
     }
 
     /// Creates a primary without keys.
@@ -135,7 +139,7 @@ impl Server {
         Server {
             server_model,
             keys: Keys::default(),
-            shortest_lease_ms: None,
+            longest_lease_ms: None,
             clock,
             server_mode: ServerMode::Normal,
             frozen: false,
@@ -285,10 +289,11 @@ impl Server {
                 self.keys.push(key, elements.len())
             }
             (b"SET", args) => {
-                self.note_lease(args.last());
+                self.note_lease(args.first(), args.last());
                 self.keys.set(self.server_model, args, now_ms)
             }
             (b"GET", [key]) => self.keys.get(key),
+            (b"HGET", [key, field]) => self.keys.hash_field(key, field),
             (b"GETRANGE", [key, start, end]) => self.keys.get_range(key, start, end),
             (b"PTTL", [key]) => self.keys.pttl(key, now_ms),
             (b"EXISTS", keys) if !keys.is_empty() => self.keys.exists(keys),

@@ -7,6 +7,7 @@ use tenure_core::store::Bytes;
 
 use super::runs::hash;
 
+pub(super) const PREFIX: &str = "tenure-jobs:";
 const FORMAT: &[u8] = b"ti1\n";
 const PARTS: u64 = 16;
 /// A part of this size takes no more names.
@@ -28,7 +29,7 @@ pub(super) fn lock_name(job: &[u8]) -> Vec<u8> {
 }
 
 fn name_of_part(part: u64) -> Vec<u8> {
-    format!("tenure-jobs:{part}").into()
+    format!("{PREFIX}{part}").into()
 }
 
 impl Index {

@@ -13,7 +13,7 @@ use crate::api::inspection::Inspection;
 use crate::work::results::record::LastRun;
 
 const FORMAT: &str = "tj1\n";
-const SUFFIX: &[u8] = b":tenure-history";
+pub(super) const SUFFIX: &[u8] = b":tenure-history";
 
 /// The latest runs of a job. Returned by [`Locks::history`](crate::Locks::history).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,9 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use tenure_client::Config;
-use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::driver::Step;
-use tenure_core::leases::{EventKind, Options};
+use tenure_core::{EventKind, LeaseConfig, Options, Step, Tick, Wait};
 use tenure_event_loops::{TcpHost, arguments};
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
@@ -23,10 +21,11 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
 
     let lease = LeaseConfig::new(Duration::from_secs(3));
     let lock = driver.acquire(name, lease, Wait::Forever, Options::NONE)?;
-    let mut status = ExitCode::FAILURE;
+    let (mut status, mut drain_end) = (ExitCode::FAILURE, Tick::MAX);
     loop {
         if driver.host().has_seen_input() {
             driver.release(lock);
+            drain_end = drain_end.min(driver.now() + Duration::from_secs(5));
         }
         match driver.step() {
             Step::Lock(event) => match event.kind {
@@ -40,8 +39,11 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
                 }
                 other => eprintln!("{other:?}"),
             },
-            Step::Sleep(_) if driver.is_idle() => return Ok(status),
-            Step::Sleep(sleep) => driver.host_mut().sleep(sleep),
+            Step::Sleep(_) if driver.is_idle() || driver.now() >= drain_end => return Ok(status),
+            Step::Sleep(mut sleep) => {
+                sleep.at_most = sleep.at_most.min(drain_end.saturating_since(driver.now()));
+                driver.host_mut().sleep(sleep);
+            }
             other => eprintln!("{other:?}"),
         }
     }

@@ -40,7 +40,7 @@ impl File {
     fn new() -> File {
         let (conn, mut table) = (Connection::open_in_memory().unwrap(), SqliteTable::own());
         table.create(&conn).unwrap();
-        table.add_stamps(&conn).unwrap();
+        table.add_stamps(&conn, true).unwrap();
         conn.execute_batch("begin").unwrap();
         File(conn, table)
     }

@@ -84,6 +84,22 @@ fn rule_s10_error_for_an_unusable_path_says_what_to_do() {
     assert_eq!(count, 1);
 }
 
+/// As after a reboot of a board without a battery.
+#[cfg(target_os = "linux")]
+#[test]
+fn lease_from_another_boot_ends_for_a_client_that_only_reads() {
+    let (_folder, path) = folder();
+    let first = connect(&path).unwrap();
+    first.request("a").lease(LEASE).acquire().unwrap().abandon();
+    let reboot = "update tenure_locks set boot = 1, until_ms = until_ms + 3000000";
+    Connection::open(&path)
+        .unwrap()
+        .execute(reboot, [])
+        .unwrap();
+    let locks = connect(&path).unwrap();
+    wait_until("it is free", || locks.inspect("a").unwrap().is_none());
+}
+
 #[test]
 fn user_version_belongs_to_the_application() {
     let (_folder, path) = folder();

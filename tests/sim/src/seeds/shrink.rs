@@ -33,7 +33,7 @@ pub fn check_and_shrink(seeds: impl IntoIterator<Item = u64>, mut test: impl FnM
         let note = "It did not fail like this again, so it depends on more than its seed.";
         format!("{note}\n{}", events.unwrap_or_default())
     });
-    fail(first.seed, &first.cause, &report);
+    fail(&first, &report);
 }
 
 /// With fewer faults, the counts and times in a message change. Two assertions can have the same

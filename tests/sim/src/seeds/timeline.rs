@@ -27,6 +27,8 @@ pub(crate) struct Timeline(Arc<Mutex<State>>);
 struct State {
     seed: u64,
     is_complete: bool,
+    /// Whether the code under test runs on a tokio whose random choices do not follow the seed.
+    has_unseeded_choices: bool,
     /// The faults that are older than `lines`.
     early_faults: String,
     lines: VecDeque<Line>,
@@ -75,6 +77,16 @@ impl Timeline {
         self.state().seed
     }
 
+    pub(crate) fn has_unseeded_choices(&self) -> bool {
+        self.state().has_unseeded_choices
+    }
+
+    #[cfg(feature = "tokio")]
+    #[allow(unexpected_cfgs)]
+    pub(crate) fn note_use_of_tokio(&self) {
+        self.state().has_unseeded_choices = !cfg!(tokio_unstable);
+    }
+
     /// Returns the observer for a client. `clock` returns `None` once its process is dead.
     pub(crate) fn observer<C>(self, who: String, clock: C) -> Recorder<C> {
         Recorder {
@@ -105,11 +117,11 @@ impl Timeline {
         }
     }
 
-    pub(crate) fn crash(&self, now: Duration, who: &str) {
+    pub(crate) fn end_process(&self, now: Duration, who: &str, how: &str) {
         self.state()
             .requests
             .retain(|_, request| request.who != who);
-        self.note_fault(now, who, "crashes");
+        self.note_fault(now, who, how);
     }
 
     /// Ignores the clients from now on, so that their destructors do not change the report.

@@ -60,7 +60,7 @@ impl Server {
             }
             (b"DEL" | b"EXISTS", keys) => keys,
             (
-                b"SET" | b"GET" | b"GETRANGE" | b"PTTL" | b"PEXPIRE" | b"TYPE" | b"RPUSH"
+                b"SET" | b"GET" | b"GETRANGE" | b"HGET" | b"PTTL" | b"PEXPIRE" | b"TYPE" | b"RPUSH"
                 | b"DELEX" | b"DELIFEQ" | b"ZRANK" | b"ZRANGEBYSCORE",
                 args,
             ) => args.get(..1)?,

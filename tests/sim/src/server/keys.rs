@@ -13,6 +13,13 @@ pub enum KeyValue {
     List(i64),
     /// A sorted set.
     Sorted(Scores),
+    /// The hash of a fenced write.
+    Fenced {
+        /// The field `fence`.
+        fence: Vec<u8>,
+        /// The field `value`.
+        value: Vec<u8>,
+    },
 }
 
 /// A sorted set: members and their scores.
@@ -242,7 +249,7 @@ impl Keys {
         match self.entries.get(key).map(|entry| &entry.stored) {
             None => Ok(None),
             Some(KeyValue::Text(value)) => Ok(Some(value)),
-            Some(KeyValue::List(_) | KeyValue::Sorted(_)) => Err(Keys::wrong_type()),
+            Some(_) => Err(Keys::wrong_type()),
         }
     }
 
@@ -323,6 +330,7 @@ impl Keys {
             Some(KeyValue::Text(_)) => "string",
             Some(KeyValue::List(_)) => "list",
             Some(KeyValue::Sorted(_)) => "zset",
+            Some(KeyValue::Fenced { .. }) => "hash",
         })
     }
 
@@ -340,7 +348,7 @@ impl Keys {
                 self.tracking.changed(key);
                 ServerReply::Int(len)
             }
-            KeyValue::Text(_) | KeyValue::Sorted(_) => Keys::wrong_type(),
+            _ => Keys::wrong_type(),
         }
     }
 
@@ -430,7 +438,7 @@ fn record_removal(
     let Some(removals) = removals else { return };
     let value = match stored {
         KeyValue::Text(value) => Some(value.clone()),
-        KeyValue::List(_) | KeyValue::Sorted(_) => None,
+        _ => None,
     };
     removals.push(Removal {
         key: key.to_vec(),

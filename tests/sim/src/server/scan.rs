@@ -81,6 +81,7 @@ fn name(stored: &KeyValue) -> &'static [u8] {
         KeyValue::Text(_) => b"string",
         KeyValue::List(_) => b"list",
         KeyValue::Sorted(_) => b"zset",
+        KeyValue::Fenced { .. } => b"hash",
     }
 }
 

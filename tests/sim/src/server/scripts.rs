@@ -7,6 +7,7 @@
 
 mod fair;
 mod fence;
+mod fenced_write;
 mod min_hold;
 mod results;
 mod run;
@@ -53,6 +54,15 @@ impl Server {
             && let [counter] = keys
         {
             return self.extend_fence_counter(now, counter);
+        }
+
+        if text == fenced_write::script().as_bytes()
+            && let ([lock, counter, data], [fence, value]) = (keys, arguments)
+        {
+            return self
+                .keys
+                .fenced_write([lock, counter, data], fence, value)
+                .unwrap_or_else(|error| error);
         }
 
         let known = [
@@ -106,11 +116,11 @@ impl Server {
             return self.change_result(now_ms, keys, arguments);
         }
         if script.sha == commands::ACQUIRE_FENCED.sha {
-            self.note_lease(arguments.get(1));
+            self.note_lease(Some(key), arguments.get(1));
             return self.acquire_fenced(now, keys, arguments);
         }
         if script.sha == commands::ACQUIRE_FAIR.sha {
-            self.note_lease(arguments.get(1));
+            self.note_lease(Some(key), arguments.get(1));
             return self.acquire_fair(now, keys, arguments);
         }
         if script.sha == commands::HAND_OVER.sha {
@@ -181,7 +191,7 @@ impl Server {
         let value = match self.keys.stored(key) {
             None => return ServerReply::Int(0),
             Some(KeyValue::Text(value)) => Some(value.clone()),
-            Some(KeyValue::List(_)) => None,
+            Some(KeyValue::List(_) | KeyValue::Fenced { .. }) => None,
             Some(KeyValue::Sorted(_)) => {
                 removes_all_holders = expected_token.is_none();
                 let first = match self.keys.members_with_sign(key, 1, b"1") {

@@ -5,7 +5,12 @@ use tenure_client::{Config, Error, Locks};
 use tokio::runtime::Handle;
 
 use super::Replica;
+use super::exposure::LongHolds;
 use super::runtime::{ReplicaRuntime, is_shutting_down};
+
+pub(super) fn default_config() -> Config {
+    Config::from_url("redis://redis/").expect("the URL is valid")
+}
 
 impl Replica {
     /// Creates a client with the default settings. It connects in the background.
@@ -13,8 +18,7 @@ impl Replica {
     /// # Panics
     /// Panics outside the simulation, or if the name of the replica is not a valid label.
     pub fn locks(&self) -> Locks {
-        Config::from_url("redis://redis/")
-            .and_then(|config| self.locks_with(&config))
+        self.locks_with(&default_config())
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
@@ -34,7 +38,11 @@ impl Replica {
             (!is_dead).then(|| gate.replica.sim.now())
         };
         let observer = self.sim.timeline.clone().observer(self.name.clone(), clock);
-        let config = config.clone().observe(observer);
+        let config = config
+            .clone()
+            .observe(observer)
+            .observe(LongHolds(self.sim.clone()));
+        self.sim.timeline.note_use_of_tokio();
         let (locks, driver) = connect_with(ReplicaRuntime::new(self.clone()), &config)?;
         #[cfg(feature = "turmoil")]
         let driver = super::on_turmoil::detect_crash(self.gate(), driver);

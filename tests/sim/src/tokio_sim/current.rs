@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tokio::sync::Notify;
 
-use super::{Network, State, TokioSim};
+use super::{Network, Replica, State, TokioSim};
 use crate::seeds::timeline::Timeline;
 
 thread_local! {
@@ -35,6 +35,12 @@ pub fn log(what: impl Display) {
     let who = REPLICA.with_borrow(Clone::clone);
     let who = who.as_deref().unwrap_or("a task");
     sim.timeline.note(sim.now(), who, &what.to_string());
+}
+
+#[track_caller]
+pub(super) fn replica() -> Replica {
+    let name = REPLICA.with_borrow(Clone::clone);
+    simulation().replica(&name.expect("this task belongs to no replica"))
 }
 
 #[track_caller]

@@ -17,6 +17,10 @@ const MAX_FAULT: u32 = 3;
 const MAX_GAP: u32 = 4;
 /// The time after the last fault, in leases. Old leases end in it, and the work goes on.
 const CALM_END: u32 = 5;
+/// The time that a replica gets to stop, in leases.
+pub(super) const GRACE: u32 = 3;
+/// Deploys have their own random numbers, so that they move no other fault.
+const DEPLOY_STREAM: u64 = u64::from_be_bytes(*b"deploys ");
 /// An armed pause begins at one of this many next timers of its replica.
 const MAX_TIMERS: u64 = 8;
 
@@ -33,6 +37,8 @@ pub(super) enum Action {
     RestartServer,
     StopReplication,
     FailOver,
+    /// Tells a replica to stop, in the deploy with this number.
+    Stop(&'static str, usize),
     End,
 }
 
@@ -61,8 +67,23 @@ impl FaultPlan {
         if self.has_restarts || self.has_failovers {
             self.add_server_faults(&mut rng, &mut actions);
         }
+        let stops = self.deploys(seed).into_iter().enumerate();
+        actions.extend(stops.map(|(number, (time, name))| (time, Action::Stop(name, number))));
         actions.sort_by_key(|(time, _)| *time);
         actions
+    }
+
+    /// Returns when each replica is told to stop. The last one is back before the calm end.
+    pub(super) fn deploys(&self, seed: u64) -> Vec<(Duration, &'static str)> {
+        let mut rng = Rng::new(seed ^ DEPLOY_STREAM);
+        let mut time = Duration::ZERO;
+        let deploys = NAMES.into_iter().cycle().map(|name| {
+            time += self.lease + rng.duration_up_to(2 * self.lease);
+            (time, name)
+        });
+        deploys
+            .take_while(|(time, _)| *time + (GRACE + 1) * self.lease < self.duration)
+            .collect()
     }
 
     fn add_replica_faults(

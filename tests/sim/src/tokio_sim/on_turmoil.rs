@@ -23,8 +23,8 @@ impl TokioSim {
     /// Builds a network of turmoil, with the server on the host `redis`. Sets the seed and the
     /// epoch of `builder`. Its `simulation_duration` is the limit that ends a deadlock.
     ///
-    /// If turmoil crashes and restarts the server, it keeps its data. If a spawned
-    /// [task of a replica](Replica::run) panics, the run fails up to 100 ms later.
+    /// If turmoil crashes and restarts the server, it keeps its data. If a task panics, the run fails
+    /// up to 100 ms later.
     pub fn turmoil<'a>(seed: u64, builder: &mut turmoil::Builder) -> (TokioSim, turmoil::Sim<'a>) {
         let sim = TokioSim::new(seed, Network::Turmoil);
         let mut network = builder.rng_seed(seed).epoch(UNIX_EPOCH + EPOCH).build();
@@ -43,15 +43,16 @@ impl TokioSim {
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let listener = TcpListener::bind((any_address, PORT)).await?;
-        while !self.state().has_panicked {
+        loop {
             self.now();
-            self.collect_panics("a task");
+            if let Some(failure) = self.first_failure() {
+                return Err(failure.into());
+            }
             if let Ok(accepted) = timeout(CHECK_INTERVAL, listener.accept()).await {
                 // Unlike other tasks, local ones are dropped in a fixed order at a crash.
                 tokio::task::spawn_local(self.clone().accept(accepted?.0));
             }
         }
-        Err("a replica has panicked".into())
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Tokio cannot suspend a task, so a process needs a runtime of its own to be paused as a whole.
 
+use std::fmt::Display;
 use std::future::{pending, poll_fn};
 use std::ops::Range;
 use std::pin::Pin;
@@ -78,23 +79,22 @@ impl Replica {
     /// Until the crash, the simulation advances in steps of 10 ms. The runtime has its own clock,
     /// so do not pass clients, guards, timers or instants into it or out of it.
     ///
-    /// An error of `service`, or a panic of a task that it spawns, does not fail the simulation.
-    /// [`FaultTest`](super::FaultTest) detects both.
+    /// An error of `service` fails the simulation, unless the test
+    /// [expects errors](super::TokioSim::expect_errors).
     ///
     /// # Panics
     /// Panics outside [`TokioSim::paused`](super::TokioSim::paused). Under turmoil, use `host`.
-    pub fn start<F>(
+    pub fn start<T: Send + 'static, E: Display + Send + 'static, F>(
         &self,
         service: impl FnOnce(Locks) -> F + Send + 'static,
-    ) -> JoinHandle<F::Output>
+    ) -> JoinHandle<Result<T, E>>
     where
-        F: Future<Output: Send> + Send + 'static,
+        F: Future<Output = Result<T, E>> + Send + 'static,
     {
         let replica = self.clone();
         let run = self.run(async move {
             let output = service(replica.locks()).await;
-            replica.warn_of_error(&output);
-            output
+            output.inspect_err(|error| replica.record_error(&error.to_string()))
         });
         self.new_process().spawn(async {
             match run.await {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::TokioSim;
 use super::current::AsReplica;
+use super::deploys::Deploy;
 
 /// One process of a service, which a test can crash, pause and cut off. Cheap to clone.
 ///
@@ -36,6 +37,11 @@ pub(super) struct Faults {
     is_cut_off: bool,
     /// Whether the service of a `FaultTest` has ended with an error or a panic.
     has_failed: bool,
+    /// When the last pause or cut has ended.
+    recovered_at: Option<Duration>,
+    pub(super) deploy: Deploy,
+    /// What the current process has sent to the server.
+    pub(super) sent: Vec<u8>,
     gate_count: u64,
     /// The waker of each gate. Tokio's `watch` would wake them in a random order.
     wakers: BTreeMap<u64, Waker>,
@@ -46,12 +52,21 @@ pub(super) struct Faults {
     locked_work_addresses: BTreeSet<usize>,
 }
 
+impl Faults {
+    pub(super) fn last_fault(&self, now: Duration) -> Option<Duration> {
+        (self.is_paused || self.is_cut_off)
+            .then_some(now)
+            .or(self.recovered_at)
+    }
+}
+
 impl Replica {
     /// Makes `future` a part of this replica. Await or spawn the result.
     ///
     /// The future is not polled during a pause. At a crash it is dropped, and the result is `None`.
     /// If it panics, the simulation fails. None of this applies to the tasks that it spawns, unless
-    /// they use `run` too. For a whole service, use [`start`](Replica::start).
+    /// they use `run` too. For a whole service, use [`start`](Replica::start). But without a
+    /// started service, paused time jumps to the next timer, which suits tests of many days.
     pub fn run<F: Future>(&self, future: F) -> impl Future<Output = Option<F::Output>> + use<F> {
         let gate = self.gate();
         async move {
@@ -78,12 +93,20 @@ impl Replica {
     ///
     /// To restart it, [start](Replica::start) the service again. Under turmoil, use `bounce`.
     pub fn crash(&self) {
-        self.sim.timeline.crash(self.sim.now(), &self.name);
+        self.end_process("crashes");
+    }
+
+    pub(super) fn end_process(&self, how: &str) {
+        self.sim
+            .timeline
+            .end_process(self.sim.now(), &self.name, how);
         self.change(|faults| {
             faults.crash_count += 1;
             faults.is_paused = false;
             faults.timers_until_pause = None;
             faults.has_failed = false;
+            faults.deploy = Deploy::Unaware;
+            faults.sent.clear();
         });
     }
 
@@ -108,6 +131,7 @@ impl Replica {
     /// Ends a pause.
     pub fn resume(&self) {
         self.log_fault("resumes");
+        self.note_recovery();
         self.change(|faults| faults.is_paused = false);
     }
 
@@ -120,7 +144,13 @@ impl Replica {
     /// Lets this replica reach the server again.
     pub fn repair(&self) {
         self.log_fault("can reach the server again");
+        self.note_recovery();
         self.change(|faults| faults.is_cut_off = false);
+    }
+
+    fn note_recovery(&self) {
+        let now = self.sim.now();
+        self.faults().recovered_at = Some(now);
     }
 
     /// Adds a line to the [report](TokioSim::report), after the time and the name of this replica.
@@ -173,7 +203,7 @@ impl Replica {
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Faults)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut Faults)) {
         change(&mut self.faults());
         let wakers = std::mem::take(&mut self.faults().wakers);
         let locked_work = std::mem::take(&mut self.faults().locked_work);
@@ -242,7 +272,7 @@ impl Gate {
     }
 
     /// Returns the faults, and wakes the task when they change.
-    fn watch(&self, cx: &Context<'_>) -> MutexGuard<'_, Faults> {
+    pub(super) fn watch(&self, cx: &Context<'_>) -> MutexGuard<'_, Faults> {
         let mut faults = self.replica.faults();
         faults.wakers.insert(self.id, cx.waker().clone());
         faults

@@ -85,7 +85,9 @@ impl TokioSim {
     }
 
     pub(super) fn log_server_fault(&self, what: &str) {
-        self.timeline.note_fault(self.now(), "the server", what);
+        let now = self.now();
+        self.state().last_server_fault = Some(now);
+        self.timeline.note_fault(now, "the server", what);
     }
 
     /// Serves `socket` until the client is gone, or the server restarts.

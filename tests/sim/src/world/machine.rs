@@ -181,7 +181,9 @@ impl Client {
     pub fn kill(&self) {
         let now = self.world.now();
         let mut inner = self.world.lock();
-        inner.timeline.crash(now, &client_name(self.id));
+        inner
+            .timeline
+            .end_process(now, &client_name(self.id), "crashes");
         inner.dead.push(self.id);
         inner.clients[self.id].killed = true;
         let connections = 0..inner.connections.len();
@@ -408,6 +410,7 @@ impl ServerHandle {
                     KeyValue::Text(value) => show(value),
                     KeyValue::List(_) => "(a list)".to_owned(),
                     KeyValue::Sorted(_) => "(a sorted set)".to_owned(),
+                    KeyValue::Fenced { .. } => "(a hash)".to_owned(),
                 };
                 (
                     show(key),

@@ -1,5 +1,7 @@
 //! Tests of `FaultTest`, and of the faults and reports of `TokioSim`.
 
+mod deploys;
+mod empty_tests;
 mod event_loops;
 mod faults;
 mod layers;

@@ -166,8 +166,8 @@ fn pause_and_crash_stop_all_tasks_of_a_started_service() {
         a.crash();
         assert_eq!(beats.recv().await, None);
         assert!(service.await.unwrap_err().is_cancelled());
-        let restarted = a.start(async |locks| locks.acquire("job").await.is_ok());
-        assert!(restarted.await.unwrap());
+        let restarted = a.start(async |locks| locks.acquire("job").await.map(drop));
+        restarted.await.unwrap().unwrap();
         assert_eq!(sim.now().as_secs(), LEASE.as_secs());
     });
 }
@@ -199,7 +199,10 @@ fn started_service_renews_its_lock_and_loses_it_in_a_pause() {
 fn time_limit_reports_the_waiters_of_started_services() {
     TokioSim::paused(1, SECOND, async |sim| {
         for name in ["a", "b"] {
-            sim.replica(name).start(|locks| hold(locks, &["job"]));
+            sim.replica(name).start(async |locks| {
+                hold(locks, &["job"]).await;
+                Ok::<_, Error>(())
+            });
         }
         pending::<()>().await;
     });

@@ -267,7 +267,8 @@ fn rule_s19_waiters_keep_their_order_after_the_server_loses_its_data() -> Outcom
     let lease = Duration::from_secs(9);
     on_each_server(4, |server, clients, client| {
         for fault in ["flush", "restart"] {
-            let held = clients[0].wait(fair(&clients[0]).acquire())??;
+            // After the restart, the waiters honour this lease.
+            let held = clients[0].wait(fair(&clients[0]).lease(lease).acquire())??;
             let mut waiters = Vec::new();
             for tenure in &clients[1..] {
                 waiters.push((

@@ -10,6 +10,7 @@
 //! - Tracking modes that the client does not use: `BCAST`, `OPTOUT` and `REDIRECT`. The simulated
 //!   server refuses them too.
 
+mod fenced_writes;
 mod inspection;
 mod shared;
 mod tracking;

@@ -132,7 +132,7 @@ impl History {
             KeyValue::Text(token) => !token.starts_with(b"tn1:"),
             // Queues and shared locks expire.
             KeyValue::Sorted(_) => false,
-            KeyValue::List(_) => true,
+            KeyValue::List(_) | KeyValue::Fenced { .. } => true,
         };
         let keys = self.server.keys.iter();
         let keys = keys.filter(|(key, entry)| foreign(key, &entry.stored));

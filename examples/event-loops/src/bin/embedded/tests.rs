@@ -73,14 +73,17 @@ impl Host for SimBoard<'_> {
 fn only_the_newest_holder_keeps_its_valve_open() {
     check_and_shrink(0..10, |seed| {
         let openings = AtomicU32::new(0);
-        FaultTest::new(Duration::from_secs(3)).run_loop(seed, |host| {
-            let board = SimBoard {
-                host,
-                openings: &openings,
-                opening: None,
-            };
-            run(board, "valve")
-        });
+        // Opening a valve takes no time.
+        FaultTest::new(Duration::from_secs(3))
+            .instant_work()
+            .run_loop(seed, |host| {
+                let board = SimBoard {
+                    host,
+                    openings: &openings,
+                    opening: None,
+                };
+                run(board, "valve")
+            });
         assert!(openings.into_inner() > 1, "no other board took over");
     });
 }

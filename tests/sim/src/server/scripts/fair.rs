@@ -49,7 +49,7 @@ impl Server {
             None => None,
             Some(KeyValue::Sorted(scores)) if is_lock(scores) => None,
             Some(KeyValue::Text(token)) => Some(token.clone()),
-            Some(KeyValue::List(_) | KeyValue::Sorted(_)) => return ServerReply::Int(0),
+            Some(_) => return ServerReply::Int(0),
         };
 
         let max_waiters = optional.first().and_then(|max_waiters| number(max_waiters));

@@ -172,7 +172,7 @@ impl Server {
                     .map(|(token, score)| (token.clone(), Some(ends(*score))))
                     .collect()
             }
-            Some(KeyValue::List(_)) | None => Vec::new(),
+            Some(KeyValue::List(_) | KeyValue::Fenced { .. }) | None => Vec::new(),
         }
     }
 
@@ -192,7 +192,7 @@ impl Server {
         match self.keys.stored(key) {
             None => return ServerReply::Null,
             Some(KeyValue::Text(token)) => return ServerReply::Bulk(token.clone()),
-            Some(KeyValue::List(_)) => return ServerReply::Int(0),
+            Some(KeyValue::List(_) | KeyValue::Fenced { .. }) => return ServerReply::Int(0),
             Some(KeyValue::Sorted(scores))
                 if !scores.contains_key(old) && !scores.contains_key(new) =>
             {

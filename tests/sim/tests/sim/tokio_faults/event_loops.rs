@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_client::Config;
@@ -286,7 +287,7 @@ fn errors_and_panics_of_a_loop_are_reported_unless_they_are_expected() {
         Err::<(), _>("no power")
     };
     let panics = |host| -> Result<(), &str> { panic!("{}", fails(host).unwrap_err()) };
-    let test = || FaultTest::new(LEASE);
+    let test = || FaultTest::new(LEASE).instant_work();
 
     let failure = failure_of(|| drop(test().run_loop(0, fails))).unwrap();
     assert_eq!(failure, "a returns an error: no power");
@@ -332,7 +333,9 @@ fn destructor_that_releases_and_waits_ends_at_a_crash() {
         }
     }
 
+    let (starts, grants) = (AtomicU32::new(0), AtomicU32::new(0));
     let program = |host| -> Result<(), ConfigError> {
+        starts.fetch_add(1, Ordering::Relaxed);
         let mut driver = ask_once(host);
         let lease = LeaseConfig::new(1_000 * SECOND);
         let lock = driver.acquire("a", lease, Wait::Forever, Options::NONE)?;
@@ -340,12 +343,13 @@ fn destructor_that_releases_and_waits_ends_at_a_crash() {
         while !holder.0.is_held(lock) {
             holder.step();
         }
-        log("holds");
+        grants.fetch_add(1, Ordering::Relaxed);
         loop {
             holder.step();
         }
     };
-    let report = FaultTest::new(LEASE).run_loop(0, program).report();
-    assert!(report.contains("a crashes"), "{report}");
-    assert_eq!(report.matches(" holds\n").count(), 1, "{report}");
+    // The lease is so long that only a release could free the lock. The test objects to it at its end.
+    let failure = failure_of(|| drop(FaultTest::new(LEASE).run_loop(0, program)));
+    assert!(failure.unwrap().contains("too short"));
+    assert!(starts.into_inner() > 3 && grants.into_inner() == 1);
 }

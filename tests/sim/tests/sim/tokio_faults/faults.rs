@@ -58,8 +58,10 @@ fn locked_work_takes_exactly_one_step_after_a_pause() {
     TokioSim::paused(1, LIMIT, async |sim| {
         let steps = Arc::default();
         let shared = Arc::clone(&steps);
-        sim.replica("a")
-            .start(async move |locks| spawn_locked_work(&locks, shared));
+        sim.replica("a").start(async move |locks| {
+            spawn_locked_work(&locks, shared);
+            Ok::<_, tenure_client::Error>(())
+        });
         pause_longer_than_the_lease(sim, steps).await;
     });
 }
@@ -106,7 +108,10 @@ fn random_numbers_of_a_test_do_not_depend_on_the_service() {
 
 #[test]
 fn faults_of_a_seed_do_not_depend_on_the_service() {
-    let test = FaultTest::new(LEASE).server_restarts().server_failovers();
+    let test = FaultTest::new(LEASE)
+        .instant_work()
+        .server_restarts()
+        .server_failovers();
     let faults = |sim: TokioSim| {
         let report = sim.report();
         let is_event = |line: &str| line.contains("`job`") || line.contains("ahead of its pause");

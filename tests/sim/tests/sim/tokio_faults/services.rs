@@ -234,7 +234,7 @@ fn twenty_seeds_find_each_mistake_and_the_same_seed_passes_after_the_fix() {
 fn pause_can_land_before_the_first_step_of_the_work() {
     let writes_late = |seed| {
         let database = Arc::new(Mutex::new(Database::default()));
-        FaultTest::new(LEASE).run(seed, |locks| {
+        FaultTest::new(LEASE).instant_work().run(seed, |locks| {
             let database = Arc::clone(&database);
             async move {
                 let database = &database;

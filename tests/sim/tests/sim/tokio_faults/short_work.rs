@@ -236,21 +236,23 @@ fn two_hundred_seeds_pass_after_each_fix() {
 fn crash_stops_the_job(seed: u64) -> bool {
     let is_running = Arc::new(AtomicBool::new(false));
     let database = Database::default();
-    let sim = FaultTest::new(LEASE).run::<(), Error, _>(seed, |locks| {
-        let is_running = Arc::clone(&is_running);
-        let database = database.clone();
-        async move {
-            loop {
-                if let Ok(lock) = locks.lock("job").lease(LEASE).fenced().acquire().await
-                    && !is_running.swap(true, Ordering::Relaxed)
-                {
-                    database.increment(lock.fence()).await?;
-                    is_running.store(false, Ordering::Relaxed);
+    let sim = FaultTest::new(LEASE)
+        .instant_work()
+        .run::<(), Error, _>(seed, |locks| {
+            let is_running = Arc::clone(&is_running);
+            let database = database.clone();
+            async move {
+                loop {
+                    if let Ok(lock) = locks.lock("job").lease(LEASE).fenced().acquire().await
+                        && !is_running.swap(true, Ordering::Relaxed)
+                    {
+                        database.increment(lock.fence()).await?;
+                        is_running.store(false, Ordering::Relaxed);
+                    }
+                    sleep(SECOND / 2).await;
                 }
-                sleep(SECOND / 2).await;
             }
-        }
-    });
+        });
     database.0.lock().unwrap().written_at + 2 * LEASE <= sim.now()
 }
 
@@ -268,7 +270,7 @@ fn pauses_begin_at_the_timers_of_a_service_and_last_at_most_three_leases() {
     let pauses = Arc::new(Mutex::new(Vec::new()));
     let mut planned = 0;
     for seed in 0..10 {
-        let sim = FaultTest::new(LEASE).run(seed, |locks| {
+        let sim = FaultTest::new(LEASE).instant_work().run(seed, |locks| {
             let pauses = Arc::clone(&pauses);
             async move {
                 ask_once(&locks).await;

@@ -78,7 +78,7 @@ fn service_logs_under_the_name_of_its_replica_and_reads_the_common_time() {
         ));
         tokio::spawn(async { tenure_sim::log("spawns") }).await
     };
-    let test = FaultTest::new(LEASE).duration(SECOND / 1000);
+    let test = FaultTest::new(LEASE).instant_work().duration(SECOND / 1000);
     let paused = test.run(1, service).report();
     let (sim, mut network) = network(1);
     test.run_on_turmoil(&sim, &mut network, service);
@@ -93,6 +93,9 @@ fn service_logs_under_the_name_of_its_replica_and_reads_the_common_time() {
 #[test]
 #[should_panic = "this thread runs no `FaultTest`"]
 fn time_of_a_simulation_that_is_gone_cannot_be_read() {
-    FaultTest::new(LEASE).duration(LEASE).run(1, idle);
+    FaultTest::new(LEASE)
+        .instant_work()
+        .duration(LEASE)
+        .run(1, idle);
     tenure_sim::now();
 }

@@ -3,13 +3,14 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::thread;
 
-use tenure_client::{Error, Locks, Request};
+use tenure_client::{Error, Locks};
 use tenure_sim::{FaultTest, TokioSim, check_seeds};
 use tokio::time::sleep;
 
-use crate::tokio_faults::{LEASE, LIMIT, SECOND, ask_once, is_child, network, on_both, run_child};
+use crate::tokio_faults::{
+    LEASE, LIMIT, SECOND, ask_once, failure_of, is_child, network, on_both, run_child,
+};
 
 async fn detach_a_panic(locks: Locks) -> Result<(), Error> {
     tokio::spawn(
@@ -27,7 +28,7 @@ async fn fail(locks: Locks) -> Result<(), Error> {
 }
 
 fn short_test() -> FaultTest {
-    FaultTest::new(LEASE).duration(4 * LEASE)
+    FaultTest::new(LEASE).duration(4 * LEASE).instant_work()
 }
 
 /// Returns the failures in paused time and under turmoil.
@@ -116,70 +117,45 @@ fn panic_is_noticed_after_a_test_has_replaced_the_hook() {
 }
 
 #[test]
-fn tokio_sim_only_warns_of_a_detached_panic() {
-    if !is_child() {
-        let stderr = run_child("only_warns_of_a_detached_panic", "");
-        return assert_eq!(
-            stderr.matches("warning: a task panics at").count(),
-            1,
-            "{stderr}"
+fn tokio_sim_fails_after_a_detached_panic_or_an_error_unless_it_expects_them() {
+    for is_expected in [false, true] {
+        let panics = failure_of(|| {
+            on_both(async move |sim| {
+                if is_expected {
+                    sim.expect_panics();
+                }
+                detach_a_panic(sim.replica("a").locks()).await.unwrap();
+                sleep(SECOND).await;
+            });
+        });
+        assert_eq!(
+            panics.is_some_and(|it| it.contains("a failed assertion")),
+            !is_expected
+        );
+
+        let fails = failure_of(|| {
+            TokioSim::paused(1, LIMIT, async |sim| {
+                if is_expected {
+                    sim.expect_errors();
+                }
+                sim.replica("a").start(async |_| Err::<u32, _>('?'));
+                sleep(SECOND).await;
+            });
+        });
+        assert_eq!(
+            fails.is_some_and(|it| it.starts_with("a returns an error: ?")),
+            !is_expected
         );
     }
-    on_both(async |sim| {
-        detach_a_panic(sim.replica("a").locks()).await.unwrap();
-        sleep(SECOND).await;
-    });
 }
 
 #[test]
-fn tokio_sim_only_warns_of_an_error() {
-    if !is_child() {
-        let stderr = run_child("only_warns_of_an_error", "");
-        return assert!(stderr.contains("warning: a returns an error"), "{stderr}");
-    }
-    TokioSim::paused(1, LIMIT, async |sim| {
-        sim.replica("a").start(fail);
-        sleep(SECOND).await;
-    });
-}
-
-/// Three replicas compete for a lock of this kind, with many seeds.
-fn compete(kind: fn(Request) -> Request) {
-    let service = move |locks: Locks| async move {
-        loop {
-            let _ = kind(locks.lock("job")).run(|_| sleep(SECOND)).await;
-        }
-    };
-    check_seeds(0..3, |seed| {
-        drop(short_test().run::<(), Error, _>(seed, service))
-    });
-}
-
-#[test]
-fn faults_that_cannot_end_a_lock_get_one_warning() {
-    let cases: [(fn(), &str); 5] = [
-        (|| compete(|it| it), "lease of 30s"),
-        (
-            || compete(|it| it.fenced().lease(10 * SECOND)),
-            "lease of 10s",
-        ),
-        (|| compete(|it| it.limit(2)), "lease of 30s"),
-        (
-            || drop(short_test().run(0, async |_| Ok::<_, Error>(()))),
-            "no replica",
-        ),
-        (|| compete(|it| it.lease(LEASE)), ""),
-    ];
-    if is_child() {
-        // Like a test, each thread warns once.
-        return cases
-            .iter()
-            .for_each(|(run, _)| thread::spawn(*run).join().unwrap());
-    }
-    let stderr = run_child("faults_that_cannot_end_a_lock_get_one_warning", "");
-    let warnings = Vec::from_iter(stderr.lines().filter(|it| it.starts_with("warning: ")));
-    assert_eq!(warnings.len(), 4, "{stderr}");
-    for (warning, (_, cause)) in warnings.iter().zip(cases) {
-        assert!(warning.contains(cause), "{stderr}");
-    }
+#[allow(unexpected_cfgs)]
+fn report_promises_a_repeat_only_if_tokio_is_seeded() {
+    let [failure, _] = failures(&short_test(), fail).map(Option::unwrap);
+    assert_eq!(failure.contains("To repeat this run"), cfg!(tokio_unstable));
+    assert_eq!(
+        failure.contains("--cfg tokio_unstable"),
+        !cfg!(tokio_unstable)
+    );
 }

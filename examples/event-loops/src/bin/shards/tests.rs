@@ -1,0 +1,107 @@
+//! Runs the worker through crashes, pauses, cuts and deploys.
+
+mod mistakes;
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tenure_core::{Driver, Names, RedisConfig, Sleep};
+use tenure_sim::{FaultTest, SimHost, check_and_shrink, now, spend};
+
+use crate::worker::{App, LEASE, SHARDS, work};
+
+const FAULTS_END: Duration = LEASE.saturating_mul(30);
+/// From here on, no shard may move.
+const SETTLED: Duration = LEASE.saturating_mul(33);
+
+/// What the items of one shard have shown.
+#[derive(Default)]
+struct Shard {
+    fence: u64,
+    next_item: u64,
+    owner: String,
+    worked_at: Duration,
+}
+
+struct Mock<'a> {
+    shards: &'a Mutex<[Shard; SHARDS]>,
+    me: String,
+}
+
+impl App<SimHost> for Mock<'_> {
+    fn sleep(&mut self, host: &mut SimHost, sleep: Sleep) {
+        host.sleep(sleep);
+    }
+
+    fn must_stop(&mut self, host: &SimHost) -> bool {
+        host.must_stop()
+    }
+
+    fn process(&mut self, number: usize, fence: u64, cursor: u64) {
+        let mut shards = self.shards.lock().unwrap();
+        let shard = &mut shards[number];
+        assert!(fence >= shard.fence, "work begins with an old fence");
+        assert!(cursor <= shard.next_item, "an item is skipped");
+        assert!(
+            fence == shard.fence || now() < SETTLED,
+            "a shard moves without a fault"
+        );
+        let next_item = shard.next_item.max(cursor + 1);
+        *shard = Shard {
+            fence,
+            next_item,
+            owner: self.me.clone(),
+            worked_at: now(),
+        };
+
+        // A pause or a crash can begin here, so hold no mutex.
+        drop(shards);
+        spend(Duration::from_millis(5));
+    }
+}
+
+fn check(
+    seed: u64,
+    work: impl Fn(Driver<SimHost>, &mut Mock<'_>, &str) -> Result<(), Box<dyn Error>> + Sync,
+) {
+    let shards = Mutex::default();
+    let sim = FaultTest::new(LEASE)
+        .duration(FAULTS_END)
+        .run_loop(seed, |host| {
+            let me = host.name().to_owned();
+            let driver = Driver::new(host, RedisConfig::new(Names::new("lock:", &me)?));
+            work(
+                driver,
+                &mut Mock {
+                    shards: &shards,
+                    me: me.clone(),
+                },
+                &me,
+            )
+        });
+
+    let shards = shards.into_inner().unwrap();
+    assert!(
+        shards.iter().all(|it| it.worked_at + LEASE > sim.now()),
+        "a shard has no owner"
+    );
+    let owners = BTreeSet::from_iter(shards.iter().map(|it| &it.owner));
+    assert!(owners.len() == 3, "a replica has no shard");
+}
+
+#[test]
+fn each_shard_has_one_owner() {
+    check_and_shrink(0..3, |seed| {
+        check(seed, |driver, app, me| work(driver, app, me))
+    });
+}
+
+#[test]
+#[ignore = "takes minutes: `cargo xtask verify services`"]
+fn each_shard_has_one_owner_with_many_seeds() {
+    check_and_shrink(0..500, |seed| {
+        check(seed, |driver, app, me| work(driver, app, me))
+    });
+}
