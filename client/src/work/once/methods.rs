@@ -75,10 +75,33 @@ impl Request {
     /// start is recorded too, and work that began but did not end is not run again.
     ///
     /// Choose `keep` longer than any client or queue may retry. For a job that runs every day or
-    /// hour, pass a `Period` (feature `calendar`).
+    /// hour, pass a `Period` (feature `calendar`). A duration counts from the end of the work, or
+    /// from its start if work with `at_most_once` is interrupted.
     ///
     /// The work holds the lock of this name, as in [`run`](Request::run), so it must not request
     /// that lock itself. A stored result does not keep the lock taken.
+    ///
+    /// An `Ok` is stored even if a time limit or a drain has told the work to stop, so work that
+    /// stops early must return `Err`. An `Ok` after any other loss of this lock is not stored.
+    /// Results never appear in `list`, `inspect` or logs.
+    ///
+    /// # Other locks in the work
+    /// With `at_most_once`, an `Err` counts as an interruption if the work was told that any lock
+    /// was lost, or has reached its time limit, during this call. It can be told by `run`, `once`,
+    /// an attribute, a layer, `keep_for`, `check`, `is_held`, `lost` or `release`. Dropping the
+    /// guard of a lost lock counts too.
+    ///
+    /// - A loss before the effect is an interruption too. So put a harmless first step that has its
+    ///   own `time_limit` before `once`.
+    /// - Tenure cannot see a lock or a check in a task or thread that you have spawned yourself,
+    ///   except under `keep_for`. It also cannot see that an `on_lost` callback has stopped the
+    ///   work. In both cases, call `check` before the work returns its error.
+    /// - A loss from before this call gives an ordinary error. So check an outer lock before `once`
+    ///   too, and end a loop at its loss.
+    /// - In a batch, calls can still be waiting when the outer lock is lost. A `check` as their
+    ///   first step leaves each of them interrupted. Begin with
+    ///   `if outer.remaining().is_zero() { return Err(..) }` instead. After the effect, use only
+    ///   `check`.
     ///
     /// # Errors
     /// Returns the error of the work, the errors of [`acquire`](Request::acquire), [`Error::Lost`]
