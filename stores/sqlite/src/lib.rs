@@ -27,6 +27,17 @@
 //! would not see each other's locks. Do not delete or replace the file while locks are held,
 //! because this releases all of them. Their holders learn of the loss within half a second.
 //!
+//! On Linux, the store refuses the network file systems that it knows, such as NFS, SMB and sshfs.
+//! On Linux 5.8 and newer, it also refuses a file that is mounted alone into a container.
+//!
+//! If another program locks the file, requests wait for at most the reply timeout. With tokio and
+//! smol, a background thread accesses the file, so that no task waits for the disk. With
+//! `tenure::blocking`, the calling thread does.
+//!
+//! On a full disk, held locks can still be renewed and released, except on copy-on-write file
+//! systems such as Btrfs and ZFS. A new request gets `Unavailable` if the file would have to grow.
+//! If no process has the file open, opening it needs room as well.
+//!
 //! # Time
 //!
 //! Leases end by the clock of this machine. On Linux, they keep their length if that clock is set.
