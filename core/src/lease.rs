@@ -59,7 +59,7 @@
 //!   reconnect, call [`handle_connection_up`](Lease::handle_connection_up).
 //! - **Give each attempt its own token:** a random secret for the request, plus the attempt number.
 //!   Otherwise, a delayed command can change the lock that a later attempt holds.
-//! - **Compare the token and write in one command or script.** In the repository, `docs/wire.md`
+//! - **Compare the token and write in one command or script.** In the repository, `docs/internals/wire.md`
 //!   lists the commands for each server. On Redis, renew with a script: `SET .. IFEQ` can lose the
 //!   key or crash Redis 8.6.
 //! - **In a release, keep the key** for the [rest](Lease::remaining_min_hold_time) of `min_hold`.

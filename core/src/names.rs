@@ -1,6 +1,6 @@
 //! The format of keys and tokens on the server.
 //!
-//! `docs/wire.md` has the full specification. The key of a lock is the prefix followed by the lock
+//! `docs/internals/wire.md` has the full specification. The key of a lock is the prefix followed by the lock
 //! name. In the name, `%`, `{` and `}` are percent-escaped, so the key contains no braces.
 //!
 //! Helper keys store additional data, such as the lock's queue. The name of a helper key contains

@@ -1,4 +1,4 @@
-//! The Lease object of a lock. `docs/wire.md` lists its fields.
+//! The Lease object of a lock. `docs/internals/wire.md` lists its fields.
 //!
 //! A Lease is kept as JSON, so that a write keeps all that other programs and newer servers have
 //! put into it.

@@ -1,4 +1,4 @@
-//! The history of one job, and how runs change it. `docs/wire.md` describes the format.
+//! The history of one job, and how runs change it. `docs/internals/wire.md` describes the format.
 
 use std::fmt::Write as _;
 use std::hash::Hasher;

@@ -1,5 +1,5 @@
 //! What the store keeps of a run: `tr1:STATE:TIME:EXPIRY:PERIOD:LABEL`, a line feed, and the
-//! result. `docs/wire.md` describes the fields.
+//! result. `docs/internals/wire.md` describes the fields.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -136,7 +136,7 @@ pub(crate) fn work<H: Host>(
         if mistake == NoDrain && drain_end.is_some() { return Ok(()); } // M
         match driver.step() {
             Step::Lock(LockEvent { id, kind: EventKind::Acquired { fence: Some(fence), .. } }) => drop(grants.insert(id, fence)), // M
-            Step::Lock(LockEvent { id, kind: EventKind::Released { .. } }) => shards.iter_mut().for_each(|it| drop(it.take_if(|it| it.lock == id))), // M
+            Step::Lock(LockEvent { id, kind: EventKind::Released { .. } }) => shards.iter_mut().for_each(|it| _ = it.take_if(|it| it.lock == id)), // M
             Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == IgnoresLoss && member != Some(id) => {} // M
             Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == NeverAsksAgain && member != Some(id) => driver.release(id), // M
             // The next round asks for the lock again.
