@@ -25,10 +25,10 @@ use crate::messages::{
     WatchRequest, WatchResponse,
 };
 
-/// How long to wait for the reason of a failed attempt. Other attempts go on meanwhile.
-#[cfg(feature = "_tls")]
 /// A batch of stored results can exceed the default limit of gRPC.
 const MAX_REPLY_BYTES: usize = 64 << 20;
+/// How long to wait for the reason of a failed attempt. Other attempts go on meanwhile.
+#[cfg(feature = "_tls")]
 const REFUSAL_TIME: std::time::Duration = std::time::Duration::from_secs(2);
 
 #[derive(Clone)]
