@@ -15,7 +15,8 @@ pub(crate) fn parse_wait(text: &str) -> Result<WaitLimit, String> {
     if text == "forever" {
         return Ok(WaitLimit::Forever);
     }
-    let limit = parse_duration(text).map_err(|error| format!("{error}, or `forever`"))?;
+    let limit = parse_duration(text)
+        .map_err(|error| format!("{error}; `forever` waits without a limit"))?;
     if limit.is_zero() {
         return Ok(WaitLimit::NoWait);
     }

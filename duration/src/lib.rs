@@ -6,47 +6,47 @@ use std::time::Duration;
 
 use jiff::{Span, SpanRelativeTo};
 
-const DAY: Duration = Duration::from_secs(86_400);
-const MAX: Duration = Duration::from_secs(1_000 * 366 * DAY.as_secs());
+const MAX: Duration = Duration::from_secs(1_000 * 366 * 86_400);
+const EXPECTED: &str = "expected a duration such as 250ms, 1.5s, 10m, 1h30m or 1d";
+const TOO_LONG: &str = "a duration must not be longer than 1,000 years";
 
 /// Parses a duration such as `250ms`, `1h30m`, `1.5s`, `30 seconds` or `PT30S`. A day has 24 hours.
 ///
 /// # Errors
 /// Returns the cause, without a part of the text.
 pub fn parse(text: &str) -> Result<Duration, &'static str> {
-    const EXPECTED: &str = "expected a duration such as 250ms, 1.5s, 10m, 1h30m or 1d";
-    const TOO_LONG: &str = "a duration must not be longer than 1,000 years";
-
     // jiff would read `3,600s` as 3.6 s.
     if text.contains(',') {
         return Err("a duration must not have a comma; write 1.5s or 3600s");
     }
-    let duration = if let Some(days) = days(text) {
-        Duration::try_from_secs_f64(days * DAY.as_secs_f64()).or(Err(TOO_LONG))?
-    } else {
-        let zero = if text.starts_with('.') { "0" } else { "" };
-        let span: Span = format!("{zero}{text}").parse().or(Err(EXPECTED))?;
-        let signed = span.to_duration(SpanRelativeTo::days_are_24_hours());
-        let signed = signed.or(Err(
-            "a month or a year has no fixed length; write days, such as 30d",
-        ))?;
-        Duration::try_from(signed).or(Err("a duration must not be negative"))?
+    let duration = match text.parse() {
+        Ok(span) => length(span)?,
+        Err(_) if text == "0" => Duration::ZERO,
+        Err(_) => multiple_of_unit(text)?,
     };
     (duration <= MAX).then_some(duration).ok_or(TOO_LONG)
 }
 
-/// Reads what jiff refuses: a zero without a unit, and fractions of days and weeks.
-fn days(text: &str) -> Option<f64> {
-    let (number, days) = match text.split_at_checked(text.len().checked_sub(1)?)? {
-        ("", "0") => return Some(0.0),
-        (number, "d") => (number, 1.0),
-        (number, "w") => (number, 7.0),
-        _ => return None,
-    };
-    let is_decimal = number
-        .bytes()
-        .all(|byte| byte.is_ascii_digit() || byte == b'.');
-    Some(number.parse::<f64>().ok().filter(|_| is_decimal)? * days)
+fn length(span: Span) -> Result<Duration, &'static str> {
+    let signed = span
+        .to_duration(SpanRelativeTo::days_are_24_hours())
+        .or(Err(
+            "a month or a year has no fixed length; write days, such as 30d",
+        ))?;
+    Duration::try_from(signed).or(Err("a duration must not be negative"))
+}
+
+/// Reads the numbers that jiff refuses: `.5s`, `1.5d`, and the long fractions that scripts compute.
+fn multiple_of_unit(text: &str) -> Result<Duration, &'static str> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit = format!("1{}", &text[number.len()..]);
+    let number = number.trim_end();
+    if !number.bytes().all(|it| it.is_ascii_digit() || it == b'.') {
+        return Err(EXPECTED);
+    }
+    let number: f64 = number.parse().or(Err(EXPECTED))?;
+    let unit = length(unit.parse().or(Err(EXPECTED))?)?;
+    Duration::try_from_secs_f64(number * unit.as_secs_f64()).or(Err(TOO_LONG))
 }
 
 #[cfg(test)]
@@ -58,9 +58,10 @@ mod tests {
         for (texts, ms) in [
             ("0,0s,0ms", 0),
             (".5s,500ms,0.5s", 500),
+            ("0.30000000000000004s,300.ms", 300),
             ("30s,30 seconds,PT30S,.5m", 30_000),
             ("1h30m,1h 30m,90min,1.5h", 5_400_000),
-            ("1.5d,36h,1d12h,P1DT12H", 129_600_000),
+            ("1.5d,1.5 days,36h,1d12h,P1DT12H", 129_600_000),
             (".5w,3.5d", 302_400_000),
         ] {
             for text in texts.split(',') {

@@ -26,7 +26,14 @@ fn capped<'a>(url: &str, arguments: impl IntoIterator<Item = &'a str>) -> (i32, 
 fn name_with_an_invisible_character_starts_no_job_but_can_be_inspected() {
     let redis = Redis::start();
     let url = redis.url();
-    for name in ["job\r", "\u{feff}job", "j\tob", " job", "job\u{a0}"] {
+    for name in [
+        "job\r",
+        "\u{feff}job",
+        "j\tob",
+        " job",
+        "job\u{a0}",
+        "job\u{200b}",
+    ] {
         for arguments in [
             &["run", name, "true"][..],
             &["run", "job", "--also", name, "true"],
@@ -63,6 +70,9 @@ fn prefix_in_quotes_is_refused_with_the_form_that_keeps_its_keys() {
         );
         assert_eq!(run(escaped).0, 0);
     }
+    // Tenure shows nothing after a separator, and half of the prefix would name other locks.
+    let (_, text) = run("\"app,eu:\"");
+    assert!(text.contains("%22") && !text.contains("prefix="), "{text}");
 }
 
 #[test]

@@ -85,16 +85,30 @@ pub fn read_tls_file(file: &Path) -> Result<Vec<u8>, String> {
         )
     };
     let bytes = InputLimits::FILE.read_file(file).map_err(unreadable)?;
-    Ok(match encoding_rs::UTF_8.decode(&bytes) {
-        // Each of several joined files can have a byte order mark.
-        (text, _, false) => text.replace('\u{feff}', "").into_bytes(),
-        (.., true) => bytes,
-    })
+    // Each of several joined files can have a byte order mark.
+    let text = decode_text(&bytes).replace('\u{feff}', "");
+    let is_pem = text.contains("-----BEGIN");
+    Ok(if is_pem { text.into_bytes() } else { bytes })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(feature = "_tls")]
+    fn pem_loses_its_mark_despite_an_invalid_comment_and_der_stays() {
+        let file = std::env::temp_dir().join(format!("tenure-pem-{}", std::process::id()));
+        let read = |bytes: &[u8]| {
+            std::fs::write(&file, bytes).unwrap();
+            read_tls_file(&file).unwrap()
+        };
+        let pem = read(b"\xef\xbb\xbf-----BEGIN X-----\n# M\xfcller");
+        let der = read(b"\x30\x82\xff");
+        std::fs::remove_file(&file).unwrap();
+        assert!(pem.starts_with(b"-----BEGIN"));
+        assert_eq!(der, b"\x30\x82\xff");
+    }
 
     #[test]
     fn endless_or_silent_input_is_refused() {

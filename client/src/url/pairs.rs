@@ -111,14 +111,12 @@ pub(super) fn of_query(query: &str) -> Result<Vec<Pair>, String> {
         let is_quoted = |it: &&str| it.starts_with(['"', '\'']) || it.ends_with(['"', '\'']);
         if let Some(prefix) = value.filter(is_quoted).filter(|_| pair.is("prefix")) {
             // After a wrong separator, the rest could be a password.
-            let escaped = prefix
-                .split([';', ','])
-                .next()
-                .unwrap_or_default()
-                .replace('"', "%22")
-                .replace('\'', "%27");
+            let escaped = match prefix.contains([';', ',']) {
+                true => "writing each quote as %22 or %27".to_owned(),
+                false => format!("prefix={}", prefix.replace('"', "%22").replace('\'', "%27")),
+            };
             return Err(format!(
-                "the prefix is in quotes; removing them moves the locks, and prefix={escaped} keeps their keys"
+                "the prefix is in quotes; removing them moves the locks, and {escaped} keeps their keys"
             ));
         }
         Ok(pair)

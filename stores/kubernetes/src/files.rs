@@ -114,7 +114,10 @@ pub(crate) fn read_login(login: &mut AuthInfo) -> Result<(), String> {
         .map(HeaderValue::from_str)
         .any(|header| header.is_err())
     {
-        return Err("the token has a line break or another control character inside".into());
+        return Err(
+            "the token has a line break inside, or another character that no header can have"
+                .into(),
+        );
     }
     // `kube` follows the changes of a file that has nothing but the token. Any other is read again
     // when the server refuses its token.

@@ -33,5 +33,7 @@ pub(super) fn check(args: &RunArgs) -> Result<(), ExitError> {
 
 /// Joiners pass, because Persian words and emoji have them.
 fn has_invisible_part(name: &str) -> bool {
-    name.trim() != name || name.contains(|c: char| c.is_control() || c == '\u{feff}')
+    let is_space = |c: char| c.is_whitespace() || c == '\u{200b}';
+    name.trim_matches(is_space) != name
+        || name.contains(|c: char| c.is_control() || c == '\u{feff}')
 }
