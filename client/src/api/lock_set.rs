@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use super::waiting_room::WaitingRoom;
 use tenure_core::config::Wait;
 use tenure_core::leases::Holder;
 use tenure_core::time::Tick;
@@ -110,22 +111,23 @@ impl RequestAll {
     pub async fn acquire(mut self) -> Result<LockSet, Error> {
         self.settle(Verb::Acquire)?;
         self.options = self.options.fair();
-        self.acquire_in_order().await
+        self.acquire_in_order(None).await
     }
 
-    async fn acquire_in_order(self) -> Result<LockSet, Error> {
+    async fn acquire_in_order(self, room: Option<&WaitingRoom>) -> Result<LockSet, Error> {
         let deadline = match self.options.wait_or_default() {
             Wait::Forever => None,
             Wait::For(limit) => Some(self.locks.now() + limit),
             Wait::Now => Some(self.locks.now()),
         };
-        let locks = until_received(|locks| self.wait_for_each(deadline, locks)).await?;
+        let locks = until_received(|locks| self.wait_for_each(deadline, room, locks)).await?;
         Ok(locks.into_lock_set(self.options.time_limit))
     }
 
     async fn wait_for_each(
         &self,
         deadline: Option<Tick>,
+        room: Option<&WaitingRoom>,
         mut locks: AcquiredSoFar,
     ) -> Result<AcquiredSoFar, Error> {
         let time_left = || deadline.map(|deadline| deadline.saturating_since(self.locks.now()));
@@ -133,7 +135,11 @@ impl RequestAll {
         let mut window = usize::MAX;
         while let Some(name) = self.names.iter().nth(locks.held.len()) {
             let wait = time_left().map_or(Wait::Forever, Wait::from);
-            let lock = self.request(name).wait(wait).acquire().await;
+            let request = self.request(name).wait(wait);
+            let lock = match room {
+                Some(room) => room.acquire(request).await,
+                None => request.acquire().await,
+            };
             locks.push(lock.map_err(|error| or_taken(error, holder))?);
             loop {
                 let held_before = locks.held.len();
@@ -271,12 +277,13 @@ pub async fn acquire_with_aliases(
     locks: &Locks,
     request: Request,
     aliases: &[String],
+    room: &WaitingRoom,
 ) -> Result<Vec<Lock>, Error> {
     let mut all = locks.lock_all(aliases);
     all.names.insert(request.name.clone());
     all.options = request.options;
     all.settle(Verb::Acquire)?;
-    let mut held = take(&mut all.acquire_in_order().await?.0);
+    let mut held = take(&mut all.acquire_in_order(Some(room)).await?.0);
     held.sort_by_key(|lock| *lock.name() == *request.name);
     Ok(held)
 }

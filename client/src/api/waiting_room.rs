@@ -17,7 +17,7 @@ pub struct WaitingRoom {
 
 /// A place, which is free again when this is dropped.
 #[derive(Debug)]
-pub struct Place<'a>(&'a AtomicUsize);
+struct Place<'a>(&'a AtomicUsize);
 
 impl WaitingRoom {
     /// Returns a room with this many places.
@@ -34,7 +34,7 @@ impl WaitingRoom {
     }
 
     /// Takes a place, if one is free.
-    pub fn enter(&self) -> Option<Place<'_>> {
+    fn enter(&self) -> Option<Place<'_>> {
         let enter = |taken| (taken < self.size).then_some(taken + 1);
         #[allow(deprecated, reason = "its new name, `try_update`, needs Rust 1.95")]
         let entered = self

@@ -2,6 +2,7 @@
 //! the queue holds the lock or tries to acquire it.
 
 use crate::time::Tick;
+use alloc::vec::Vec;
 use core::mem::take;
 
 use super::index::KeyIndex;
@@ -111,13 +112,32 @@ pub fn wait_ends(table: &LeaseTable, key: &[u8]) -> impl Iterator<Item = Tick> {
 /// Makes [`poll_new_waiter`] report when a new request finds that it has to wait: behind another
 /// request of this client, or because the store refuses it.
 pub fn watch_for_wait(table: &mut LeaseTable, id: LeaseId) {
-    let is_behind = table.slots[id.index()]
-        .place
-        .is_some_and(|place| !place.is_first);
-    table
-        .new_waiters
-        .get_or_insert_default()
-        .extend(is_behind.then_some(id));
+    let slot = &table.slots[id.index()];
+    let first = slot.place.filter(|place| !place.is_first);
+    let first = first.and_then(|_| table.first_in_queue(&slot.key));
+    let has_to_wait = first.is_some_and(|first| {
+        let first = &table.slots[first as usize];
+        let was_refused = (first.last_seen.as_ref()).is_some_and(|seen| seen.taken_at.is_some());
+        // Shared requests enter together, so the store's answer to the first decides for all.
+        was_refused || !(first.is_shared() && slot.is_shared())
+    });
+    let new_waiters = table.new_waiters.get_or_insert_default();
+    new_waiters.extend(has_to_wait.then_some(id));
+}
+
+/// Reports the first refusal of a request, also for those that would have entered with it.
+pub(super) fn report_refusal(slots: &[Slot], id: LeaseId, new_waiters: &mut Vec<LeaseId>) {
+    let slot = &slots[id.index()];
+    if slot.is_shared() && slot.place.is_some_and(|place| place.is_first) {
+        let first = id.index() as u32;
+        let indexes = core::iter::successors(Some(first), |index| next(slots, *index));
+        new_waiters.extend(indexes.map(|index| LeaseId {
+            index,
+            generation: slots[index as usize].generation,
+        }));
+    } else {
+        new_waiters.push(id);
+    }
 }
 
 /// Returns a request that has begun to wait. It may have ended since.

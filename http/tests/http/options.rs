@@ -144,6 +144,37 @@ async fn only_requests_for_taken_locks_use_up_max_waiting() {
     assert_eq!(calls.collect::<Vec<_>>().await, [200, 200]);
 }
 
+#[tokio::test]
+async fn readers_and_respelled_ids_of_free_locks_use_up_no_max_waiting() {
+    let server = Server::start(ServerVersion::selected()[0], &[]).unwrap();
+    let proxy = Proxy::start(server.addr()).unwrap();
+    let url = proxy.url() + "?reply_timeout=1m";
+    let locks = tenure_tokio::connect(&url).await.unwrap();
+    let layer = LockLayer::new(locks, "{query.id}")
+        .options(LockOptions::new().shared())
+        .wait(minutes(1))
+        .max_waiting(1);
+    let service = layer.layer(service_fn(async |_: Request<()>| {
+        Ok::<_, Infallible>(Response::new(Body::empty()))
+    }));
+    let mut client = server.client().unwrap();
+    client.set("lock:x", "other", None).unwrap();
+
+    proxy.hold(Side::ToClient);
+    let mut calls = FuturesUnordered::from_iter(["a", "a", "a", "007", "x", "x"].map(|id| {
+        let request = Request::get(format!("/?id={id}")).body(()).unwrap();
+        let call = service.clone().oneshot(request);
+        call.map(|response| response.unwrap().status().as_u16())
+    }));
+    assert!(calls.next().now_or_never().is_none());
+    proxy.release(Side::ToClient);
+    let mut statuses: Vec<u16> = calls.by_ref().take(5).collect().await;
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 200, 200, 200, 409]);
+    client.del("lock:x").unwrap();
+    assert_eq!(calls.collect::<Vec<_>>().await, [200]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn retry_after_header_is_the_remaining_lease_up_to_a_limit() {
     let locks = tenure_tokio::memory();
