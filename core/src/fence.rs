@@ -31,12 +31,6 @@
 //! assert_eq!(new_fence(now, Some(now + DAY_US + 1), 0), Err(FenceFault::CounterTooHigh));
 //! ```
 
-#[cfg(feature = "alloc")]
-pub(crate) mod write;
-
-#[cfg(feature = "alloc")]
-pub use write::{FencedWrite, WriteError, WriteResult};
-
 /// One day in microseconds.
 ///
 /// Fences are Unix timestamps in microseconds. The store remembers a lock's last fence until that

@@ -282,7 +282,7 @@ pub struct Queries {
     ready_queries: VecDeque<QueryId>,
     results: VecDeque<QueryResult>,
     timeout: Duration,
-    last_id: u64,
+    pub(crate) last_id: u64,
     /// The reason why there is no connection to the store.
     connection_error: Option<ErrorReport>,
     /// The locks of the fenced writes that have ended, until the table of leases is told.

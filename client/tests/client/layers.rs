@@ -54,6 +54,7 @@ const CORE: Layers = Layers {
         "error",
         "lease",
         "names",
+        "fenced_write",
         "connection",
         "store",
         "leases",

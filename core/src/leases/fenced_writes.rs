@@ -1,7 +1,7 @@
 //! Keeps the release of a lock behind the fenced writes that were made under it.
 
 use super::{LeaseId, LeaseTable, Slot};
-use crate::fence::{FencedWrite, WriteError};
+use crate::fenced_write::{FencedWrite, WriteError};
 use crate::lease::State;
 use crate::time::Tick;
 

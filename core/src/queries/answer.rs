@@ -29,7 +29,7 @@ pub enum Answer {
     /// Whether the server evicts keys.
     Eviction(super::Eviction),
     /// The result of a [fenced write](crate::Driver::fenced_write).
-    Written(crate::fence::WriteResult),
+    Written(crate::fenced_write::WriteResult),
     /// The value of the [last fenced write](crate::Driver::fenced_read). `None` if there was none.
     Value(Option<Bytes>),
 }

@@ -1,11 +1,12 @@
 //! The step that writes the caller's own data under a lock, or reads it.
 
+use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::fmt;
 
 use super::Answer;
 use crate::error::Failure;
-use crate::fence::{FencedWrite, WriteResult};
+use crate::fenced_write::{FencedWrite, WriteResult};
 use crate::leases::LeaseId;
 use crate::resp::Value;
 
@@ -22,12 +23,13 @@ pub struct DataArgs {
 
 impl DataArgs {
     /// The script is sent as text. After `NOSCRIPT`, a later write could overtake this one.
-    pub(crate) fn write(writer: LeaseId, write: FencedWrite) -> DataArgs {
+    pub(crate) fn write(writer: LeaseId, write: FencedWrite, number: u64) -> DataArgs {
         let start = ["EVAL", write.text, "3"].map(Vec::from);
         let words = start
             .into_iter()
             .chain(write.keys)
             .chain(write.arguments)
+            .chain([number.to_string().into_bytes()])
             .collect();
         DataArgs {
             words,

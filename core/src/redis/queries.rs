@@ -63,6 +63,10 @@ impl RedisClient {
         Ok(id)
     }
 
+    pub(crate) fn query_count(&self) -> u64 {
+        self.tables.queries.last_id
+    }
+
     pub(crate) fn start_data_step(&mut self, now: Tick, args: DataArgs) -> QueryId {
         self.tables.query_hooks = &HOOKS;
         self.tables.queries.start_data_step(now, args)

@@ -1,5 +1,9 @@
 //! Tests what a sharded worker needs of the driver, on a real server.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use tenure_client::{Config, LockOptions};
@@ -169,6 +173,33 @@ fn repeated_write_that_is_refused_may_have_been_stored() {
     scene.proxy.discard(Side::ToClient, false);
     scene.step_until(|it| !it.answers.is_empty());
     assert_eq!(scene.answers, [Err(Why::OutcomeUnknown)]);
+}
+
+#[test]
+fn write_that_an_old_connection_delivers_late_replaces_no_later_one() {
+    let mut scene = Scene::new();
+    let (sender, chunks) = channel();
+    scene.proxy.filter(move || {
+        let sender = sender.clone();
+        Arc::new(move |side, bytes: &mut [u8]| drop(sender.send((side, bytes.to_vec()))))
+    });
+    let lock = scene.hold(FENCED);
+    let [old, _] = ["old", "new"].map(|value| {
+        chunks.try_iter().for_each(drop);
+        scene.driver.fenced_write(lock, "data", value).unwrap();
+        let count = scene.answers.len();
+        scene.step_until(|it| it.answers.len() > count);
+        let sent = chunks.try_iter().filter(|it| it.0 == Side::ToServer);
+        Vec::from_iter(sent.flat_map(|it| it.1))
+    });
+    let (mut late, mut reply) = (TcpStream::connect(scene.server.addr()).unwrap(), [0; 4]);
+    late.write_all(&old).unwrap();
+    late.read_exact(&mut reply).unwrap();
+    assert_eq!(&reply, b":1\r\n");
+    scene.driver.fenced_read("data");
+    scene.step_until(|it| it.answers.len() == 3);
+    let new = Ok(Answer::Value(Some(b"new"[..].into())));
+    assert_eq!(scene.answers, [DONE, DONE, new]);
 }
 
 #[test]

@@ -422,7 +422,11 @@ fn shards_have_one_owner_through_a_kill_a_pause_and_a_drain() -> Outcome {
     assert_eq!(b.end()?, 0);
 
     let mut last = BTreeMap::new();
-    for write in monitor.commands().iter().filter(|it| it.name() == "HSET") {
+    let commands = monitor.commands();
+    for write in commands
+        .iter()
+        .filter(|it| it.name() == "HSET" && it.arg(2) == "fence")
+    {
         let new: (u64, u64) = (write.arg(3).parse()?, write.arg(5).parse()?);
         let old = last.insert(write.arg(1), new).unwrap_or_default();
         assert!(old.0 <= new.0 && old.1 <= new.1, "{old:?} before {new:?}");

@@ -7,7 +7,6 @@ use std::vec::Vec;
 use super::server::{Server, take_command};
 use super::world::ms;
 use crate as tenure_core;
-use crate::error::Failure;
 use crate::lease::Cause;
 use crate::leases::LeaseId;
 use crate::queries::{Answer, Query};
@@ -411,7 +410,7 @@ fn release_ends_a_request_that_has_no_lock_yet() {
         driver.release(id);
         driver.host_mut().server.remove("lock:a");
         let events = events(&mut driver, 20_000);
-        assert!(matches!(&events[..], [EventKind::Failed(it)] if it.failure == Failure::Cancelled));
+        assert_eq!(events, []);
         assert!(driver.is_idle() && driver.host_mut().token().is_none());
     }
 }

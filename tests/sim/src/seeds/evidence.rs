@@ -41,8 +41,8 @@ impl Evidence {
             ),
             Evidence::InstantWork => panic!(
                 "no work under a lock took simulated time, so no fault could hit it. Let each mock \
-                 call `sleep`, or `spend` in a loop: threads and files take no such time. If the work \
-                 is truly instant, call `FaultTest::instant_work`"
+                 call `sleep`, or `spend` in a loop: threads and files take no such time. Keep each \
+                 guard until its work ends. If the work is truly instant, call `FaultTest::instant_work`"
             ),
             Evidence::Enough => {}
         }

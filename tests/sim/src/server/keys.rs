@@ -19,6 +19,8 @@ pub enum KeyValue {
         fence: Vec<u8>,
         /// The field `value`.
         value: Vec<u8>,
+        /// The field `order`, if a writer has numbered its writes.
+        order: Option<Vec<u8>>,
     },
 }
 

@@ -57,11 +57,11 @@ impl Server {
         }
 
         if text == fenced_write::script().as_bytes()
-            && let ([lock, counter, data], [fence, value]) = (keys, arguments)
+            && let ([lock, counter, data], [fence, value, position @ ..]) = (keys, arguments)
         {
             return self
                 .keys
-                .fenced_write([lock, counter, data], fence, value)
+                .fenced_write([lock, counter, data], fence, value, position.first())
                 .unwrap_or_else(|error| error);
         }
 

@@ -119,6 +119,13 @@ impl Replica {
         }
     }
 
+    pub(super) fn holds_a_lock(&self) -> bool {
+        let sent = take(&mut self.faults().sent);
+        let key = self.key_held_by(&sent);
+        self.faults().sent = sent;
+        key.is_some()
+    }
+
     /// Returns a lock with a token whose secret is in `sent`. A minimum hold is meant to stay.
     fn key_held_by(&self, sent: &[u8]) -> Option<Vec<u8>> {
         let is_own = |token: &Vec<u8>| {

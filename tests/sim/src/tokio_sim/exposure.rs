@@ -8,6 +8,7 @@ use tenure_client::{Event, Observer};
 
 use super::TokioSim;
 use crate::seeds::evidence::Evidence;
+use crate::server::keys::KeyValue;
 
 #[derive(Default)]
 pub(super) struct Exposure {
@@ -59,7 +60,11 @@ impl TokioSim {
             held,
             measured,
         } = &state.exposure;
-        let has_work = may_be_instant || *has_timed_work || !held.is_subset(measured);
+        // A fenced write takes a round trip, which a fault can hit.
+        let mut entries = state.server.server.keys.entries().values();
+        let has_written = entries.any(|it| matches!(it.stored, KeyValue::Fenced { .. }));
+        let has_work =
+            may_be_instant || *has_timed_work || has_written || !held.is_subset(measured);
         drop(state);
 
         let evidence = match longest {

@@ -3,9 +3,10 @@
 use std::error::Error;
 use std::time::Duration;
 
+use tenure_core::error::Failure;
 use tenure_core::{
-    Answer, Driver, EventKind, Host, LeaseConfig, LeaseId, Options, Query, QueryId, Sharing, Sleep,
-    Step, Tick, Wait,
+    Answer, Driver, EventKind, Host, LeaseConfig, LeaseId, LockEvent, Options, Query, QueryId,
+    QueryResult, Sharing, Sleep, Step, Tick, Wait,
 };
 
 pub(crate) const SHARDS: usize = 16;
@@ -43,6 +44,11 @@ pub(crate) fn owner(shard: usize, members: &[Box<str>]) -> Option<&str> {
             .fold(1, |hash, byte| mix(hash, byte).rotate_left(29))
     };
     members.iter().map(|name| &**name).max_by_key(weight)
+}
+
+/// Returns whether the server has refused something for good.
+pub(crate) fn is_refusal(failure: Failure) -> bool {
+    matches!(failure, Failure::Server(_) | Failure::Connection(_)) && !failure.is_temporary()
 }
 
 /// Works until `app` must stop. `me` is the label of the driver.
@@ -103,6 +109,14 @@ pub(crate) fn work<H: Host>(
         }
 
         match driver.step() {
+            // Asking again does not help with a wrong password or a missing right.
+            Step::Lock(LockEvent {
+                kind: EventKind::Failed(error),
+                ..
+            })
+            | Step::Query(QueryResult {
+                result: Err(error), ..
+            }) if is_refusal(error.failure) => return Err(error.into()),
             // The next round asks for the lock again.
             Step::Lock(event)
                 if matches!(event.kind, EventKind::Lost { .. } | EventKind::Failed(_)) =>

@@ -1,6 +1,6 @@
 //! The script of a fenced write, and the command that reads its data.
 
-use tenure_core::fence::FencedWrite;
+use tenure_core::FencedWrite;
 
 use crate::server::keys::{KeyValue, Keys, ServerReply, number};
 
@@ -16,6 +16,7 @@ impl Keys {
         [lock, counter, data]: [&Vec<u8>; 3],
         fence: &[u8],
         value: &[u8],
+        position: Option<&Vec<u8>>,
     ) -> Result<ServerReply, ServerReply> {
         self.track_read(lock);
         if !self
@@ -35,8 +36,25 @@ impl Keys {
             error @ ServerReply::Error(_) => return Err(error),
             _ => {}
         }
+        let mut order = match self.stored(data) {
+            Some(KeyValue::Fenced { order, .. }) => order.clone(),
+            _ => None,
+        };
+        if let Some(position) = position {
+            let start = [fence, b":"].concat();
+            let last = order.as_ref().and_then(|it| it.strip_prefix(&*start));
+            if last.is_some_and(|last| number(last) > number(position)) {
+                return Ok(ServerReply::Int(1));
+            }
+            order = Some([&start[..], position].concat());
+        }
         let (fence, value) = (fence.to_vec(), value.to_vec());
-        self.put(data, KeyValue::Fenced { fence, value }, self.expires(data));
+        let written = KeyValue::Fenced {
+            fence,
+            value,
+            order,
+        };
+        self.put(data, written, self.expires(data));
         Ok(ServerReply::Int(1))
     }
 

@@ -107,10 +107,11 @@ fn locked_work_must_take_simulated_time() {
 }
 
 #[test]
-fn loop_must_spend_time() {
+fn loop_must_spend_time_under_a_lock() {
     use tenure_core::{ConfigError, Driver, LeaseConfig, Names, Options, RedisConfig, Step, Wait};
 
     let program = |host: SimHost| -> Result<(), ConfigError> {
+        tenure_sim::spend(CALL);
         let mut driver = Driver::new(host, RedisConfig::new(Names::new("lock:", "me")?));
         driver.acquire("a", LeaseConfig::new(LEASE), Wait::Forever, Options::NONE)?;
         loop {

@@ -187,7 +187,12 @@ impl Service {
 
 pub(super) fn check(mistake: Mistake, is_fixed: bool, seed: u64) {
     let database = Database::default();
-    let sim = FaultTest::new(LEASE).run(seed, |locks| {
+    let test = match (mistake, is_fixed) {
+        // Otherwise, the test fails before it has shown whether its faults find the mistake.
+        (DroppedGuard, false) => FaultTest::new(LEASE).instant_work(),
+        _ => FaultTest::new(LEASE),
+    };
+    let sim = test.run(seed, |locks| {
         let database = database.clone();
         Service {
             mistake,

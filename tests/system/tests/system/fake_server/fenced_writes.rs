@@ -1,6 +1,6 @@
 //! Compares fenced writes and the reads of their data.
 
-use tenure_core::fence::FencedWrite;
+use tenure_core::FencedWrite;
 use tenure_core::rng::Rng;
 use tenure_support::Failure;
 
@@ -19,6 +19,10 @@ fn simulated_server_runs_fenced_writes_like_a_real_one() -> Result<(), Failure> 
                 ["9", "10", "11"][random.below(3)],
                 ["", "a"][random.below(2)],
             );
+            let order = ["9", "10"][random.below(2)];
+            let write = [
+                "EVAL", script, "3", "lock", "counter", "data", fence, value, order,
+            ];
             let command: &[&str] = match random.below(16) {
                 0 => &["DEL", key],
                 1 => &["RPUSH", key, "a"],
@@ -28,7 +32,8 @@ fn simulated_server_runs_fenced_writes_like_a_real_one() -> Result<(), Failure> 
                 7 => &["HGET", key, "value"],
                 8 => &["HGET", "data", "fence"],
                 9 => &["TYPE", "data"],
-                _ => &["EVAL", script, "3", "lock", "counter", "data", fence, value],
+                10 | 11 => &write[..8],
+                _ => &write,
             };
             pair.compare(&words(command))?;
         }

@@ -5,11 +5,12 @@ use std::error::Error;
 use std::panic::catch_unwind;
 
 use tenure_core::{
-    Answer, Driver, EventKind, Host, LeaseConfig, LockEvent, Options, Query, Step, Tick, Wait,
+    Answer, Driver, EventKind, Host, LeaseConfig, LockEvent, Options, Query, QueryResult, Step,
+    Tick, Wait,
 };
 
 use super::check;
-use crate::worker::{App, LEASE, MEMBER, OWNER, ROUND, SHARDS, Shard, owner};
+use crate::worker::{App, LEASE, MEMBER, OWNER, ROUND, SHARDS, Shard, is_refusal, owner};
 use Mistake::*;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -135,6 +136,14 @@ pub(crate) fn work<H: Host>(
 
         if mistake == NoDrain && drain_end.is_some() { return Ok(()); } // M
         match driver.step() {
+            // Asking again does not help with a wrong password or a missing right.
+            Step::Lock(LockEvent {
+                kind: EventKind::Failed(error),
+                ..
+            })
+            | Step::Query(QueryResult {
+                result: Err(error), ..
+            }) if is_refusal(error.failure) => return Err(error.into()),
             Step::Lock(LockEvent { id, kind: EventKind::Acquired { fence: Some(fence), .. } }) => drop(grants.insert(id, fence)), // M
             Step::Lock(LockEvent { id, kind: EventKind::Released { .. } }) => shards.iter_mut().for_each(|it| _ = it.take_if(|it| it.lock == id)), // M
             Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == IgnoresLoss && member != Some(id) => {} // M

@@ -5,7 +5,6 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use crate::error::ConfigError;
-use crate::internal::server_code;
 use crate::names::{FENCE_SUFFIX, Names};
 
 /// The most bytes that the key and the value of a [write of the driver](crate::Driver::fenced_write)
@@ -52,7 +51,7 @@ impl core::error::Error for WriteError {}
 /// nothing, and the server replies with the error `WRONGTYPE`.
 ///
 /// ```
-/// use tenure_core::fence::{FencedWrite, WriteResult};
+/// use tenure_core::{FencedWrite, WriteResult};
 ///
 /// let fence = 1_796_000_000_000_000;
 /// let write = FencedWrite::new("lock:", b"ledger", fence, b"{lock:ledger}:total", b"42")?;
@@ -89,7 +88,7 @@ pub enum WriteResult {
     Outdated,
 }
 
-const WRITE_SCRIPT: &str = server_code!(Lua, "../commands/lua/", "fenced_write.lua", []);
+const WRITE_SCRIPT: &str = crate::__server_code!(Lua, "commands/lua/", "fenced_write.lua", []);
 
 impl FencedWrite {
     /// Creates a script that writes `value` to the Redis hash whose key is `data`. The writer must
