@@ -49,6 +49,7 @@ impl State {
     }
 
     /// Returns whether the request has neither got its lock nor ended.
+    #[cfg(feature = "alloc")]
     pub(crate) const fn is_acquiring(self) -> bool {
         (self as u8) < State::Held as u8
     }

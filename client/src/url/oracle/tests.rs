@@ -1,5 +1,3 @@
-use std::fs;
-
 use crate::url::{DatabaseUrl, StoreLocation, Url};
 
 fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<DatabaseUrl, String> {
@@ -124,7 +122,10 @@ fn errors_name_the_cause_and_never_the_password() {
 }
 
 #[test]
+#[cfg(feature = "_text")]
 fn aliases_are_read_from_tnsnames_and_checked_like_descriptors() {
+    use std::fs;
+
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path();
     fs::create_dir_all(folder.join("circle")).unwrap();
