@@ -116,6 +116,12 @@ const SCRIPTS: &[Script] = &[
     ("tenure run a --signal-main --events-fd 3 -c 'kill $PPID; exec sleep 60' 3>&1 || exit", 143),
 ];
 
+/// What an upgrade step of the changelog takes out of the output of the scripts with this text.
+const REMOVED: [(&str, &[&str]); 2] = [
+    ("tenure forget", &[".freed: boolean", ".state: free"]),
+    ("tenure doctor --time-limit", &[".check: clock"]),
+];
+
 /// The JSON fields whose values are fixed words, which scripts compare.
 const WORDS: [&str; 5] = ["check", "event", "reason", "state", "warnings"];
 
@@ -199,8 +205,12 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
             }
             names(&String::from_utf8_lossy(&ended.stdout))
         });
-        let gone = released.difference(&current);
-        complaints.extend(gone.map(|name| format!("{script}\n  gone: {name}")));
+        let gone = Vec::from_iter(released.difference(&current));
+        let removed = REMOVED.iter().find(|(text, _)| script.contains(text));
+        let expected = removed.map_or(&[][..], |(_, names)| names);
+        if gone != expected {
+            complaints.push(format!("{script}\n  gone: {gone:?}, not {expected:?}"));
+        }
     }
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
 }
