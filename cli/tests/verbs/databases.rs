@@ -61,7 +61,7 @@ fn doctor_prints_which_database_privileges_to_grant() {
         (status, out)
     };
     let (status, out) = doctor();
-    assert_eq!(status, 69, "{out}");
+    assert_eq!(status, 77, "{out}");
     assert!(
         out.contains("-> create the tables as another user"),
         "{out}"
