@@ -41,7 +41,7 @@ async fn twice(locks: &Locks) -> Result<(), Error> {
     Ok(())
 }
 
-#[locked("a", locks = locks, lease = "10 seconds")]
+#[locked("a", locks = locks, lease = "very short")]
 async fn no_duration(locks: &Locks) -> Result<(), Error> {
     Ok(())
 }
