@@ -1,5 +1,6 @@
 //! What a server reports about itself in the handshake.
 
+use crate::decimal;
 use crate::error::{ConnectionFault, UnsuitableServer};
 use crate::resp::Value;
 
@@ -105,6 +106,7 @@ pub(super) fn connection_id(reply: &Value<'_>) -> Option<u64> {
 
 /// Parses the version of a server: `8.6.3` is `(8, 6)`.
 fn parse_version(text: &[u8]) -> Option<(u16, u16)> {
-    let mut parts = core::str::from_utf8(text).ok()?.split('.');
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+    let mut parts = text.split(|byte| *byte == b'.');
+    let mut number = || u16::try_from(decimal::parse::<u64>(parts.next()?)?).ok();
+    Some((number()?, number()?))
 }

@@ -148,29 +148,31 @@ impl Token {
         if token.len() > MAX_TOKEN_LENGTH {
             return None;
         }
-        let rest = core::str::from_utf8(token.strip_prefix(TOKEN_PREFIX)?).ok()?;
-        let (letter, rest) = rest.split_once(':')?;
+        // Splitting text instead of bytes would cost firmware 1 KB of flash.
+        let mut fields = token.strip_prefix(TOKEN_PREFIX)?.splitn(3, |b| *b == b':');
+        let letter = fields.next()?;
         let mut kinds = [Unfenced, Fenced, Reserved, MinHoldPlaceholder].into_iter();
-        let kind = kinds.find(|kind| [*kind as u8] == letter.as_bytes())?;
-        let (time, rest) = rest.split_once(':')?;
-        let (rest, attempt) = rest.rsplit_once('.')?;
+        let kind = kinds.find(|kind| [*kind as u8] == letter)?;
+        let time = fields.next()?;
+        let mut from_the_end = fields.next()?.rsplitn(3, |b| *b == b'.');
+        let mut attempt = from_the_end.next()?;
         // Ignore the suffix that a waiter for a shared lock adds to its token on Redis: a space,
         // followed by the maximum number of holders.
-        let attempt = match attempt.split_once(' ') {
-            Some((attempt, _)) if kind == Reserved => attempt,
-            _ => attempt,
-        };
-        let (label, secret) = rest.rsplit_once('.')?;
-        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let is_hex = secret.len() == SECRET_DIGITS && secret.bytes().all(|b| b.is_ascii_hexdigit());
+        if kind == Reserved {
+            attempt = attempt.split(|b| *b == b' ').next()?;
+        }
+        let secret = from_the_end.next()?;
+        let label = core::str::from_utf8(from_the_end.next()?).ok()?;
+        let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);
+        let is_hex = secret.len() == SECRET_DIGITS && secret.iter().all(u8::is_ascii_hexdigit);
         if !is_number(time) || !is_number(attempt) || !is_hex || !is_valid_label(label) {
             return None;
         }
         Some(ParsedToken {
             kind,
-            requested_at_ms: time.parse().ok().filter(|time| *time > 0),
+            requested_at_ms: decimal::parse(time).filter(|time| *time > 0),
             label,
-            attempt: attempt.parse().ok()?,
+            attempt: decimal::parse(attempt)?,
         })
     }
 

@@ -17,11 +17,11 @@ use core::time::Duration;
 use super::NodeId;
 use super::request_tag::RequestTag;
 use super::tables::Tables;
-use crate::commands::HeldWrite;
 use crate::commands::confirm::{build_wait_command, has_replica, is_demoted, parse_confirmation};
+use crate::commands::{Exchange, HeldWrite};
 use crate::connection::{Connection, Response};
 use crate::error::{ConnectionFault, Failure};
-use crate::leases::{LeaseTable, Op};
+use crate::leases::LeaseTable;
 use crate::queries::QueryId;
 use crate::replicas::{LATENESS_MS, Replicas};
 use crate::resp::{Arg, Value, encode_to};
@@ -129,20 +129,23 @@ impl Confirmer {
 
     // ---- getters ----
 
-    /// Returns whether the write of this operation would wait, if the server had a replica.
-    #[inline]
-    pub(super) fn concerns(&self, op: &Op) -> bool {
-        op.replicas.is_some()
-            || match self.rule {
-                DefaultRule::Off => false,
-                DefaultRule::WithoutWitnesses => op.keep_locked,
-                DefaultRule::WithWitnesses => true,
-            }
+    /// Returns whether this exchange has a write that would wait, if the server had a replica.
+    fn concerns(&self, exchange: &Exchange) -> bool {
+        let is_ruled = match self.rule {
+            DefaultRule::Off => false,
+            DefaultRule::WithoutWitnesses => exchange.op.keep_locked,
+            DefaultRule::WithWitnesses => true,
+        };
+        (is_ruled || exchange.op.replicas.is_some()) && exchange.needs_to_last()
+    }
+
+    /// Returns whether the write of this exchange has to be parked now.
+    fn holds(&self, now: Tick, exchange: &Exchange) -> bool {
+        self.concerns(exchange) && self.waits(now, exchange.op.replicas)
     }
 
     /// Returns whether a write with this demand has to be parked now.
-    #[inline]
-    pub(super) fn waits(&self, now: Tick, demand: Demand) -> bool {
+    fn waits(&self, now: Tick, demand: Demand) -> bool {
         let has_replica = self.is_listed || self.is_seen;
         demand.is_some()
             || has_replica && self.rule != DefaultRule::Off && now >= self.trusted_until
@@ -166,16 +169,22 @@ impl Confirmer {
 
     // ---- before a write is sent ----
 
+    /// Returns whether the confirmer takes over the `WAIT` of the exchange.
     fn prepare_lease_write(
         &mut self,
         out: &mut Connection<RequestTag>,
         leases: &LeaseTable,
-        op: &Op,
-    ) {
+        exchange: &Exchange,
+    ) -> bool {
+        if !self.concerns(exchange) {
+            return false;
+        }
+        let op = &exchange.op;
         if let Some((ms, _)) = &mut self.tolerance {
             *ms = leases.tolerated_block_ms_of(op.id).min(*ms);
         }
         self.prepare(leases.now(), out, op.replicas, leases.reply_timeout(op));
+        true
     }
 
     fn prepare_query(

@@ -15,6 +15,7 @@ const HOOKS: QueryHooks = QueryHooks {
             .submit_query_step(now, &mut client.tables, id, &[])
     },
     handle_reply: QueryExchange::handle_reply,
+    is_unanswered_change: Queries::is_unanswered_change,
     handle_no_reply: Queries::handle_no_reply,
     handle_connection_failed: Queries::handle_connection_failed,
     handle_timeout: RedisClient::handle_query_timeouts,

@@ -18,6 +18,7 @@ pub(super) struct QueryHooks {
     pub(super) submit_step: fn(&mut RedisClient, Tick, QueryId),
     pub(super) handle_reply:
         fn(&Response<'_, QueryExchange>, Tick, &mut Queries, &mut LeaseTable, &mut Capabilities),
+    pub(super) is_unanswered_change: fn(&Queries, QueryId) -> bool,
     pub(super) handle_no_reply: fn(&mut Queries, QueryId, bool, ConnectionFault),
     pub(super) handle_connection_failed: fn(&mut Queries, Failure, ErrorText),
     pub(super) handle_timeout: fn(&mut RedisClient, Tick),
@@ -29,6 +30,7 @@ impl QueryHooks {
     pub(super) const UNUSED: QueryHooks = QueryHooks {
         submit_step: |_, _, _| {},
         handle_reply: |_, _, _, _, _| {},
+        is_unanswered_change: |_, _| false,
         handle_no_reply: |_, _, _, _| {},
         handle_connection_failed: Queries::note_connection_failure,
         handle_timeout: |_, _| {},

@@ -31,8 +31,8 @@ impl ErrorText {
     }
 
     pub(crate) fn unescaped(advice: Option<&str>, problem: &str) -> ErrorText {
-        let whole = match advice {
-            Some(advice) => [advice, SEPARATOR, problem].concat().into_boxed_str(),
+        let whole: Box<str> = match advice {
+            Some(advice) => (String::from(advice) + SEPARATOR + problem).into(),
             None => problem.into(),
         };
         let problem_start = whole.len() - problem.len();

@@ -6,10 +6,10 @@
 use core::fmt;
 
 use super::Confirmer;
-use crate::commands::HeldWrite;
+use crate::commands::{Exchange, HeldWrite};
 use crate::connection::{Connection, Response};
 use crate::error::ConnectionFault;
-use crate::leases::{LeaseTable, Op};
+use crate::leases::LeaseTable;
 use crate::queries::QueryId;
 use crate::redis::request_tag::RequestTag;
 use crate::redis::tables::Tables;
@@ -19,9 +19,11 @@ type Out = Connection<RequestTag>;
 type Reply<'a> = Response<'a, RequestTag>;
 
 pub(in crate::redis) struct ConfirmerHooks {
-    pub(in crate::redis) prepare_lease_write: fn(&mut Confirmer, &mut Out, &LeaseTable, &Op),
+    pub(in crate::redis) prepare_lease_write:
+        fn(&mut Confirmer, &mut Out, &LeaseTable, &Exchange) -> bool,
     pub(in crate::redis) prepare_query: fn(&mut Confirmer, Tick, &mut Out, &Tables, QueryId),
     pub(in crate::redis) submit_waits: fn(&mut Confirmer, Tick, &mut Out, &Tables, bool),
+    pub(in crate::redis) holds: fn(&Confirmer, Tick, &Exchange) -> bool,
     pub(in crate::redis) park: fn(&mut Confirmer, Tick, &mut Tables, &RequestTag, HeldWrite),
     pub(in crate::redis) handle_reply:
         fn(&mut Confirmer, Tick, &mut Tables, &Reply<'_>) -> Result<(), ConnectionFault>,
@@ -32,6 +34,7 @@ pub(super) const HOOKS: ConfirmerHooks = ConfirmerHooks {
     prepare_lease_write: Confirmer::prepare_lease_write,
     prepare_query: Confirmer::prepare_query,
     submit_waits: Confirmer::submit_waits,
+    holds: Confirmer::holds,
     park: Confirmer::park,
     handle_reply: Confirmer::handle_reply,
     end: Confirmer::end,
