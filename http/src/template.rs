@@ -1,5 +1,6 @@
 //! Templates for lock names with values from the request.
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::io::{Write as _, stderr};
 use std::sync::{Arc, Once};
@@ -39,11 +40,16 @@ pub(crate) struct Placeholder {
     pub(crate) source: PlaceholderSource,
     /// Brings a value into the form that is used in names. Returns `None` if the value is
     /// malformed. Without it, the value may be an id with several spellings.
-    pub(crate) normalize: Option<Reading>,
+    pub(crate) normalize: Option<Normalize>,
 }
 
-/// Reads a value as some type, and returns its canonical spelling.
-type Reading = fn(&str) -> Option<String>;
+/// Room for a short text and a UUID, so that building a name allocates once.
+const USUAL_NAME_LENGTH: usize = 64;
+
+type Normalize = fn(&str) -> Option<String>;
+
+/// Reads a value as some kind of id, and returns its canonical spelling.
+type Reading = fn(&str) -> Option<Cow<'_, str>>;
 
 /// The names under which a request takes its lock.
 pub(crate) struct Names {
@@ -157,6 +163,12 @@ impl Template {
             }
         }
         names.retain(|name| *name != as_sent);
+        if names.is_empty() {
+            return Ok(Names {
+                canonical: as_sent,
+                aliases: names,
+            });
+        }
         // Programs that know only the name as it was sent must still be excluded.
         names.push(as_sent);
         Ok(Names {
@@ -168,16 +180,16 @@ impl Template {
     /// Returns `None` if the name is empty or too long.
     fn name(&self, values: &[String], reading: Reading) -> Option<String> {
         let mut values = values.iter();
-        let mut name = String::new();
+        let mut name = String::with_capacity(USUAL_NAME_LENGTH);
         for segment in &self.segments {
             match segment {
                 Segment::Text(text) => name.push_str(text),
                 Segment::Placeholder(placeholder) => {
                     let value = values.next().expect("each placeholder has a value");
                     let read = reading(value).filter(|_| placeholder.normalize.is_none());
-                    let value = read.as_ref().unwrap_or(value);
+                    let value = read.as_deref().unwrap_or(value);
                     match self.escape_values {
-                        true => _ = write!(name, "{}", Escaped(value)),
+                        true => _ = write!(name, "{}", Escaped(&value)),
                         false => name.push_str(value),
                     }
                 }
