@@ -300,16 +300,20 @@ fn query_value(parts: &Parts, name: &str) -> Result<String, ValueError> {
     let pairs = parts.uri.query().unwrap_or_default().split('&');
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let values = pairs.filter(|(key, _)| decode(key).as_deref() == Some(name));
-    single(values.map(|(_, value)| decode(value)))
+    single(values.map(|(_, value)| decode(value).map(String::from)))
 }
 
 /// Decodes a key or value of a query. Returns `None` if an escape is malformed or the result is not
 /// UTF-8.
-fn decode(text: &str) -> Option<String> {
+fn decode(text: &str) -> Option<Cow<'_, str>> {
+    if !text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
+        return Some(text.into());
+    }
     let decoded = Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
     // Each valid escape is two bytes longer than what it stands for.
     let is_valid = decoded.len() + 2 * text.matches('%').count() == text.len();
-    String::from_utf8(decoded).ok().filter(|_| is_valid)
+    let decoded = String::from_utf8(decoded).ok()?;
+    is_valid.then(|| decoded.into())
 }
 
 impl ValueError {
