@@ -186,6 +186,17 @@ fn stop_reaches_what_a_loop_starts_meanwhile() {
 }
 
 #[test]
+fn wait_follows_work_whose_steps_each_start_the_next_and_end() {
+    // The services make a search take longer than a step.
+    let line = "echo $$ >pids; for i in $(seq 30); do sleep 1000 >log 2>&1 & done
+        step() { if [ $1 = 0 ]; then : >finished; else sleep 0.002; step $(($1 - 1)) & fi; }
+        step 50";
+    let mut job = Job::start("sh", "run", line, "");
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert!(job.files.has("finished"));
+}
+
+#[test]
 fn wait_has_a_bound_at_which_only_a_leader_stops_the_work() {
     // The wait takes half of the time limit.
     let mut job = Job::start("sh", "run --time-limit=8s", "sh work &", "");
