@@ -176,12 +176,13 @@ fn term_and_loss_stop_all_but_daemons() {
 
 #[test]
 fn stop_reaches_what_a_loop_starts_meanwhile() {
-    let line = "for i in $(seq 100); do timeout 1h sh work & done; wait";
-    for _ in 0..5 {
-        let mut job = Job::start("bash", "run", line, "");
+    // 100 processes that poll would starve `tenure`, which shares its session's processor time.
+    let work = "sh -c 'echo $$ >>pids; exec sleep 1000'";
+    let line = format!("for i in $(seq 100); do timeout 1h {work} & done; wait");
+    for _ in 0..10 {
+        let job = Job::start("bash", "run", &line, "");
         job.run.signal(Signal::TERM);
-        job.run.wait();
-        job.assert_stopped();
+        job.run.wait_for_all();
     }
 }
 
