@@ -22,7 +22,7 @@ enum Kind {
     Daemon,
 }
 
-const SCRIPTS: [(&str, Kind); 32] = [
+const SCRIPTS: [(&str, Kind); 35] = [
     ("sh work &", Work),
     ("sh work >log &", Work),
     ("sh work 2>/dev/null &", Work),
@@ -38,11 +38,14 @@ const SCRIPTS: [(&str, Kind); 32] = [
     ("timeout 1h sh work &", Work),
     ("(timeout 1h sh work &)", Work),
     ("timeout 1h sh -c 'sh work &'", Work),
+    ("sh -c 'sh work >log 2>&1; echo done' &", Work),
     ("sh work", Foreground),
     ("timeout 1h sh work >log 2>&1", Foreground),
     ("setsid -w sh work", Foreground),
     ("sh work >log 2>&1 &", InGroup),
     ("sh work >/dev/null 2>&1 &", InGroup),
+    ("svc() { sh work; }; svc >log 2>&1 &", InGroup),
+    ("sh -c 'exec >log 2>&1; sh work; echo done' &", InGroup),
     ("nohup sh work &", InGroup),
     ("nohup sh work >log 2>&1 &", InGroup),
     ("cd . && nohup sh work >log 2>&1 &", InGroup),
@@ -207,7 +210,7 @@ fn wait_has_a_bound_at_which_only_a_leader_stops_the_work() {
 
     let mut job = Job::start("sh", "lead", "sh work &", "");
     assert_eq!(job.run.wait().code(), Some(0));
-    assert!(job.has_said(&format!("{WAITING} 5 s")));
+    assert_in_time!(job.has_said(&format!("{WAITING} 5 s")));
     job.assert_stopped();
 }
 
