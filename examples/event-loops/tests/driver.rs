@@ -190,10 +190,12 @@ fn write_that_an_old_connection_delivers_late_replaces_no_later_one() {
         let count = scene.answers.len();
         scene.step_until(|it| it.answers.len() > count);
         let sent = chunks.try_iter().filter(|it| it.0 == Side::ToServer);
-        Vec::from_iter(sent.flat_map(|it| it.1))
+        String::from_utf8(sent.flat_map(|it| it.1).collect()).unwrap()
     });
+    // On a slow machine, the holder has begun to watch its key before the write.
+    let old = &old[old.find("*9\r\n$4\r\nEVAL").unwrap()..];
     let (mut late, mut reply) = (TcpStream::connect(scene.server.addr()).unwrap(), [0; 4]);
-    late.write_all(&old).unwrap();
+    late.write_all(old.as_bytes()).unwrap();
     late.read_exact(&mut reply).unwrap();
     assert_eq!(&reply, b":1\r\n");
     scene.driver.fenced_read("data");
