@@ -220,7 +220,9 @@ fn imitated_tidb_is_refused_before_a_table_is_created() {
     let (server, address) = start_mariadb(1);
     let run_short_job = |rule| {
         let relay = Relay::start(address, address, rule);
-        let locks = open_with(&config(&relay), tenure_mysql::open)?;
+        // Creating the tables can take seconds on a busy machine.
+        let config = config(&relay).connect_timeout(LONG).reply_timeout(LONG);
+        let locks = open_with(&config, tenure_mysql::open)?;
         locks.try_acquire("a")?.release().unwrap();
         Ok::<_, Error>(())
     };

@@ -1,5 +1,6 @@
 //! Tests that what the server has confirmed survives its crash.
 
+use std::iter::zip;
 use std::time::Duration;
 
 use tenure_blocking::Error;
@@ -16,15 +17,18 @@ fn grant_renewal_record_and_minimum_hold_survive_a_crash() {
         let server = Server::start(&[setting, "wal_writer_delay=10s"]);
         let database = server.database();
         let ends = || {
-            database
-                .session()
-                .run("select until_us from tenure_locks order by key")
+            let select = "select until_us from tenure_locks order by key";
+            let ends = database.session().run(select).into_iter();
+            Vec::from_iter(ends.map(|it| it.parse::<u64>().unwrap()))
         };
         let survives_a_crash = |what: &str| {
             let before = ends();
             server.kill();
             server.restart();
-            assert_eq!(ends(), before, "{what}, {setting}");
+            // The holder renews its lease as soon as it has reconnected.
+            let after = ends();
+            let is_kept = after.len() == before.len() && zip(&after, &before).all(|(a, b)| a >= b);
+            assert!(is_kept, "{what}, {setting}: {before:?} became {after:?}");
         };
 
         let locks = database.connect();

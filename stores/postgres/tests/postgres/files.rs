@@ -37,7 +37,7 @@ fn password_file_and_certificates_work_as_windows_saves_them() {
     let url = format!("postgres://tenure@localhost:{port}/{}", database.name);
     let files = ["passfile", "ca", "cert", "key"]
         .map(|name| format!("{name}={}", path(&format!("my-{name}")).display()));
-    let connect = || connect(&url, &files.join("&"));
+    let connect = || connect(&url, &(files.join("&") + "&connect_timeout=1m"));
 
     write_private(&path("my-passfile"), "");
     let contents = [
