@@ -70,11 +70,11 @@ async fn waiter_gets_the_lock_after_a_server_restart(test: TestContext) -> Outco
     let (a, b) = (test.client("a").await?, test.client("b").await?);
     let name = test.name("n");
     for with_data in [true, false] {
-        // On Redis, the waiter honours this lease if it finds the key missing.
-        let guard = a
-            .acquire_free(&name, test.options().lease(LEASE * 3))
-            .await?;
-        let waiting = b.acquire(&name, test.options().wait(LONG * 2));
+        // On Redis, a waiter that finds the key missing honours the holder's lease. If the server
+        // has not told it that lease before the restart, it honours its own.
+        let options = || test.options().lease(LEASE * 3);
+        let guard = a.acquire_free(&name, options()).await?;
+        let waiting = b.acquire(&name, options().wait(LONG * 2));
         let restarting = async {
             test.sleep(SOON).await;
             test.server(ServerEvent::Restart { with_data }).await?;
