@@ -201,6 +201,17 @@ fn wait_follows_work_whose_steps_each_start_the_next_and_end() {
 }
 
 #[test]
+fn killed_guard_process_is_not_waited_for() {
+    // The guard process leads the group of the script.
+    let end = "read _ _ _ _ guard _ </proc/$$/stat; kill -KILL $guard
+        while grep -qv ') Z ' /proc/$guard/stat; do sleep 0.02; done";
+    let mut job = Job::start("sh", "lead", "sh work >log 2>&1 &", end);
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert!(!job.has_said(WAITING));
+    job.assert_survives();
+}
+
+#[test]
 fn wait_has_a_bound_at_which_only_a_leader_stops_the_work() {
     // The wait takes half of the time limit.
     let mut job = Job::start("sh", "run --time-limit=8s", "sh work &", "");
