@@ -5,6 +5,7 @@ use crate::time::Tick;
 use alloc::vec::Vec;
 use core::mem::take;
 
+use super::companions::MAX_COMPANIONS;
 use super::index::KeyIndex;
 use super::{LeaseId, LeaseTable, Slot};
 
@@ -116,10 +117,12 @@ pub fn watch_for_wait(table: &mut LeaseTable, id: LeaseId) {
     let first = slot.place.filter(|place| !place.is_first);
     let first = first.and_then(|_| table.first_in_queue(&slot.key));
     let has_to_wait = first.is_some_and(|first| {
-        let first = &table.slots[first as usize];
-        let was_refused = (first.last_seen.as_ref()).is_some_and(|seen| seen.taken_at.is_some());
-        // Shared requests enter together, so the store's answer to the first decides for all.
-        was_refused || !(first.is_shared() && slot.is_shared())
+        let last_seen = table.slots[first as usize].last_seen.as_ref();
+        let was_refused = last_seen.is_some_and(|seen| seen.taken_at.is_some());
+        // Shared requests enter together, so the store's answer to the first decides for all,
+        // unless a writer is between them. The bound keeps a burst of readers at linear cost.
+        let mut front = requests(&table.slots, first).take(MAX_COMPANIONS);
+        was_refused || !slot.is_shared() || front.any(|request| !request.is_shared())
     });
     let new_waiters = table.new_waiters.get_or_insert_default();
     new_waiters.extend(has_to_wait.then_some(id));

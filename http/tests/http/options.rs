@@ -175,6 +175,34 @@ async fn readers_and_respelled_ids_of_free_locks_use_up_no_max_waiting() {
     assert_eq!(calls.collect::<Vec<_>>().await, [200]);
 }
 
+#[tokio::test]
+async fn readers_behind_a_writer_of_this_process_use_up_max_waiting() {
+    let server = Server::start(ServerVersion::selected()[0], &[]).unwrap();
+    let proxy = Proxy::start(server.addr()).unwrap();
+    let url = proxy.url() + "?reply_timeout=1m";
+    let locks = tenure_tokio::connect(&url).await.unwrap();
+    let writer = LockLayer::new(locks.clone(), "a").wait(minutes(1));
+    let reader = LockLayer::new(locks, "a")
+        .options(LockOptions::new().shared())
+        .wait(minutes(1))
+        .max_waiting(1);
+    let handler =
+        service_fn(async |_: Request<()>| Ok::<_, Infallible>(Response::new(Body::empty())));
+
+    // The first reader has no answer yet when the others arrive.
+    proxy.hold(Side::ToClient);
+    let mut calls =
+        FuturesUnordered::from_iter([&reader, &writer, &reader, &reader].map(|layer| {
+            let call = layer.layer(handler).oneshot(Request::new(()));
+            call.map(|response| response.unwrap().status().as_u16())
+        }));
+    let mut statuses = Vec::from_iter(calls.next().now_or_never().flatten());
+    proxy.release(Side::ToClient);
+    statuses.extend(calls.collect::<Vec<_>>().await);
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 200, 200, 409]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn retry_after_header_is_the_remaining_lease_up_to_a_limit() {
     let locks = tenure_tokio::memory();
