@@ -1,7 +1,5 @@
 //! `cargo xtask bounds`: checks a program with the oldest and the newest versions of the
 //! dependencies that Cargo accepts. The lock file of the repository hides both.
-//!
-//! With the oldest versions, it also runs the tests of errors that Tenure recognizes by their text.
 
 use std::error::Error;
 use std::path::Path;
@@ -17,8 +15,8 @@ use crate::workspace;
 const FEATURES: &str = "'blocking', 'calendar', 'macros', 'metrics', 'opentelemetry', \
     'postgres', 'serde', 'sqlite', 'tls', 'tracing'";
 
-/// The bounds that libsqlite3-sys and tokio-postgres give are too low.
-const RAISED_BOUNDS: &str = "cc = '1.1.6'\nasync-trait = '0.1.67'";
+/// The oldest libsqlite3-sys gives a bound that is too low.
+const RAISED_BOUND: &str = "cc = '1.1.6'";
 
 /// Programs that pass the types of their own rusqlite to Tenure.
 const SQLITE_PROGRAMS: [&str; 2] = [
@@ -41,47 +39,16 @@ pub(crate) fn check(root: &Path) -> Result<(), String> {
     // Otherwise, Cargo can take a newer rusqlite to keep another crate older.
     let oldest_rusqlite = rusqlite.replace(">=", "=");
 
-    for (name, lines, versions, command) in [
-        ("oldest-errors", error_tests(root), Oldest, run_tests()),
-        (
-            "oldest",
-            program(root, &oldest_rusqlite),
-            Oldest,
-            check_types(),
-        ),
-        ("oldest-simulator", simulation(root), Oldest, check_types()),
-        ("newest", program(root, rusqlite), Newest, check_types()),
+    for (name, rusqlite, versions) in [
+        ("oldest", &*oldest_rusqlite, Oldest),
+        ("newest", rusqlite, Newest),
     ] {
         let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
         let directory = root.join(target).join("bounds").join(name);
-        check_program(&directory, &lines, versions, command)
+        check_program(&directory, &program(root, rusqlite), versions)
             .map_err(|error| format!("{}: {error}", directory.display()))?;
     }
     Ok(())
-}
-
-/// The tests have their own program, so that only the code that they need is compiled.
-fn error_tests(root: &Path) -> String {
-    let path = root.join("stores/postgres/tests/postgres/driver_errors.rs");
-    format!(
-        "tenure = {{ path = {root:?}, features = ['postgres', 'tls'] }}
-        rcgen = '0.14'
-        rustls = {{ version = '0.23', default-features = false }}
-        tempfile = '3.3'
-        tokio = '1'
-        {RAISED_BOUNDS}
-        [[test]]
-        name = 'errors'
-        path = {path:?}
-        [profile.dev]
-        debug = false"
-    )
-}
-
-/// The simulator has its own program, because it needs a newer tokio than the library.
-fn simulation(root: &Path) -> String {
-    let path = root.join("tests/sim");
-    format!("tenure-sim = {{ path = {path:?}, features = ['tokio'] }}")
 }
 
 fn program(root: &Path, rusqlite: &str) -> String {
@@ -89,7 +56,7 @@ fn program(root: &Path, rusqlite: &str) -> String {
         "tenure = {{ path = {root:?}, features = [{FEATURES}] }}
         rusqlite = '{rusqlite}'
         tokio = {{ version = '1', features = ['macros', 'rt-multi-thread'] }}
-        {RAISED_BOUNDS}\n"
+        {RAISED_BOUND}\n"
     );
     for (index, file) in SQLITE_PROGRAMS.iter().enumerate() {
         let path = root.join(file);
@@ -106,19 +73,8 @@ fn check_types() -> Command {
     command
 }
 
-fn run_tests() -> Command {
-    let mut command = Command::new("cargo");
-    command.args(["test", "--test=errors", "--target-dir=../target"]);
-    command
-}
-
-/// Runs `check` in a package whose manifest has `lines` after `[dependencies]`.
-fn check_program(
-    directory: &Path,
-    lines: &str,
-    versions: Versions,
-    check: Command,
-) -> Result<(), Box<dyn Error>> {
+/// Checks the types of a package whose manifest has `lines` after `[dependencies]`.
+fn check_program(directory: &Path, lines: &str, versions: Versions) -> Result<(), Box<dyn Error>> {
     let start = "[package]\nname = 'program'\nedition = '2024'\n[workspace]\n[dependencies]\n";
     fs::create_dir_all(directory.join("src"))?;
     fs::write(directory.join("src/lib.rs"), "")?;
@@ -133,7 +89,7 @@ fn check_program(
             .env("RUSTC_BOOTSTRAP", "1");
     }
 
-    for mut command in [resolve, check] {
+    for mut command in [resolve, check_types()] {
         if !command.current_dir(directory).status()?.success() {
             return Err(format!("`{command:?}` has failed").into());
         }

@@ -172,8 +172,7 @@ impl Login {
         // for TLS.
         let is_rejected =
             |error: &Error| error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
-        let is_refused_for_tls =
-            is_rejected(&error) || error::text_without_cause(&error) == error::HANDSHAKE;
+        let is_refused_for_tls = is_rejected(&error) || error.to_string() == error::HANDSHAKE;
         if config.get_ssl_mode() == SslMode::Prefer && tls.was_used() && is_refused_for_tls {
             let dialled = Dialled::to(peer, &config).await.map_err(error::of_dial)?;
             match connect(config.ssl_mode(SslMode::Disable), dialled, NoTls, listener).await {

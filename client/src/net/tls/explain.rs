@@ -126,25 +126,27 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> io::Error 
                  tls=encrypt-only, which also accepts an impostor",
             ),
         ),
-        _ if is_variant(error, "Expired") => (
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => (
             "has expired",
             Some("renew it on the server, or correct the clock of this machine"),
         ),
-        _ if is_variant(error, "NotValidYet") => (
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => (
             "is not valid yet",
             Some("correct the clock of this machine, or that of its authority"),
         ),
-        _ if is_variant(error, "NotValidForName") => {
-            let advice = match presented_names(error).as_deref() {
-                None => SET_SERVER_NAME.into(),
-                Some("") => format!("it contains no name at all, so {VERIFY_CHAIN}"),
-                Some(names) => format!("{SET_SERVER_NAME}: {names}, or {VERIFY_CHAIN}"),
+        CertificateError::NotValidForName => return wrong_name(name, SET_SERVER_NAME),
+        CertificateError::NotValidForNameContext { presented, .. } => {
+            let names = presented.iter().take(3).map(|it| extract_quoted_name(it));
+            let advice = match &*Vec::from_iter(names).join(", ") {
+                "" => format!("it contains no name at all, so {VERIFY_CHAIN}"),
+                names => format!("{SET_SERVER_NAME}: {names}, or {VERIFY_CHAIN}"),
             };
-            let problem = format!("the certificate is not valid for {name}");
-            return permanent_error(&problem, Some(&advice));
+            return wrong_name(name, &advice);
         }
         CertificateError::Revoked => ("has been revoked", None),
-        _ if is_variant(error, "InvalidPurpose") => ("is not a server certificate", None),
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            ("is not a server certificate", None)
+        }
         CertificateError::Other(OtherError(other)) => match &*other.to_string() {
             IS_AUTHORITY => (
                 "is self-signed as an authority (CA:TRUE)",
@@ -162,33 +164,14 @@ fn explain_certificate_error(error: &CertificateError, name: &str) -> io::Error 
             ),
             other => (&*format!("cannot be used: {other}"), None),
         },
-        other => {
-            // In early versions of rustls 0.23, only the outer error implements `Display`.
-            let text = Error::from(other.clone()).to_string();
-            let text = text.trim_start_matches("invalid peer certificate: ");
-            (&*format!("cannot be used: {text}"), None)
-        }
+        other => (&*format!("cannot be used: {other}"), None),
     };
     permanent_error(&format!("the certificate of {name} {what}"), advice)
 }
 
-/// Returns whether `error` is the variant `name`, with or without the suffix `Context`.
-///
-/// A pattern would not compile with the versions of rustls 0.23 that lack the variant.
-fn is_variant(error: &CertificateError, name: &str) -> bool {
-    let shown = format!("{error:?}");
-    let variant = shown.split(' ').next().unwrap_or_default();
-    variant.trim_end_matches("Context") == name
-}
-
-/// Lists the first three names in the certificate, if this version of rustls reports them.
-fn presented_names(error: &CertificateError) -> Option<String> {
-    let shown = format!("{error:?}");
-    let (_, list) = shown.split_once("presented: [")?;
-    let (list, _) = list.rsplit_once(']')?;
-    let list = list.trim_matches('"').replace(r#"\""#, "\"");
-    let names = list.split(r#"", ""#).map(extract_quoted_name);
-    Some(Vec::from_iter(names.take(3)).join(", "))
+fn wrong_name(name: &str, advice: &str) -> io::Error {
+    let problem = format!("the certificate is not valid for {name}");
+    permanent_error(&problem, Some(advice))
 }
 
 /// Extracts the name from text such as `DnsName("a.example")`.
@@ -211,11 +194,8 @@ pub(super) fn invalid_client_certificate(chain: &Path, key: &Path, error: &Error
     }
 }
 
-/// These tests fail if rustls changes the text from which this module reads its errors.
 #[cfg(test)]
 mod tests {
-    use rustls::pki_types::UnixTime;
-
     use super::*;
 
     #[track_caller]
@@ -240,22 +220,5 @@ mod tests {
         assert_says(error(&names[..1]), "certificate: a, or add");
         assert_says(error(&[]), "no name at all");
         assert_says(CertificateError::NotValidForName, "set server_name");
-    }
-
-    #[test]
-    fn variant_is_recognized_by_its_whole_name() {
-        let time = UnixTime::since_unix_epoch(Default::default());
-        let expired = CertificateError::ExpiredContext {
-            time,
-            not_after: time,
-        };
-        assert_says(expired, "has expired");
-        assert_says(CertificateError::Expired, "has expired");
-        assert_says(CertificateError::NotValidYet, "is not valid yet");
-        assert_says(CertificateError::InvalidPurpose, "not a server certificate");
-        assert_says(
-            CertificateError::ExpiredRevocationList,
-            "cannot be used: ExpiredRevocationList",
-        );
     }
 }

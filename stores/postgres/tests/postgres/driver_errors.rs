@@ -1,7 +1,4 @@
 //! Provokes the errors of tokio-postgres and rustls that Tenure recognizes by their text.
-//!
-//! `cargo xtask bounds` also runs this file with the oldest versions of both. It does not use
-//! `tenure_support`, whose dependencies would raise those versions.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -83,12 +80,7 @@ fn certificate_for_another_purpose_is_explained() {
     let mut params = valid_for("127.0.0.1");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let pem = self_signed(&params);
-    let ca = file_with(&pem);
-    let error = error_of(Mock::with_tls(&pem), &trusting(&ca)).to_string();
-
-    // Early versions of rustls pass on the error of webpki, which Tenure only shows.
-    let causes = ["not a server certificate", "used: RequiredEkuNotFound)"];
-    assert!(causes.iter().any(|it| error.contains(it)), "{error}");
+    assert_verified(&pem, &pem, ["Misconfigured", "not a server certificate"]);
 }
 
 #[test]
@@ -99,11 +91,8 @@ fn certificate_of_version_1_is_explained() {
 
     let file = file_with(pem);
     let parameters = format!("tls=encrypt-only&cert={0}&key={0}", file.path().display());
-    let error = error_of(Mock::with_tls(pem), &parameters).to_string();
-
-    // Early versions of rustls accept such a client certificate, and reach the login.
-    let advice = ["needs version 3", "add the password"];
-    assert!(advice.iter().any(|it| error.contains(it)), "{error}");
+    let expected = ["Misconfigured", "needs version 3"];
+    assert_error(Mock::with_tls(pem), &parameters, expected);
 }
 
 fn error_of(mock: Mock, parameters: &str) -> tenure::Error {
