@@ -39,13 +39,7 @@ mod tests {
         let tree = String::from_utf8(tree.output().unwrap().stdout).unwrap();
         let contains = |package| tree.lines().any(|line| line.starts_with(package));
         assert!(contains("tokio-postgres "), "{tree}");
-        for package in [
-            "tiberius ",
-            "oracledb ",
-            "aws-lc-sys ",
-            "tonic ",
-            "kube-client ",
-        ] {
+        for package in ["tiberius ", "oracledb ", "tonic ", "kube-client "] {
             assert!(!contains(package), "{package}");
         }
     }

@@ -142,7 +142,7 @@ impl Tls {
         system_roots: &Arc<RootCertStore>,
         other_names: Vec<ServerName<'static>>,
     ) -> Result<ClientConfig, String> {
-        let provider = provider().ok_or("enable the feature `tls-aws-lc` or `tls`")?;
+        let provider = tls_provider().ok_or("enable the feature `tls-aws-lc` or `tls`")?;
         let (roots, trusted) = match &self.ca {
             None => (Arc::clone(system_roots), Vec::new()),
             Some(file) => read_root_certificates(file)?,
@@ -190,8 +190,9 @@ pub fn install_tls_provider() {
     }
 }
 
-/// With `tls` alone, this is always ring: an installed provider may lack what the server needs.
-fn provider() -> Option<Arc<CryptoProvider>> {
+/// Returns the provider for Tenure's connections. With `tls` alone, this is always ring: an
+/// installed provider may lack what the server needs.
+pub fn tls_provider() -> Option<Arc<CryptoProvider>> {
     let installed = if cfg!(feature = "tls-aws-lc") {
         CryptoProvider::get_default()
     } else {
@@ -203,7 +204,7 @@ fn provider() -> Option<Arc<CryptoProvider>> {
 #[allow(unreachable_code, reason = "the first enabled provider wins")]
 #[allow(
     deprecated,
-    reason = "ring has no post-quantum key exchange, but is still maintained"
+    reason = "`tls` is for programs that use ring, whose own TLS can panic beside aws-lc"
 )]
 fn built_in_provider() -> Option<CryptoProvider> {
     #[cfg(feature = "tls-aws-lc")]

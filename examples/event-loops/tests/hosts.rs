@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use std::{io, vec};
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
 use tenure_core::config::{LeaseConfig, Wait};
 use tenure_core::driver::{Driver, Host, Step};
 use tenure_core::leases::{EventKind, LeaseId, Options};
@@ -39,7 +39,7 @@ fn config() -> Outcome<RedisConfig> {
 fn tls_host(address: SocketAddr, authority: &Authority) -> Outcome<TlsHost> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes())?)?;
-    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();

@@ -141,7 +141,7 @@ fn serve(mut stream: TcpStream, protocol: &Protocol, answer: Answer) -> io::Resu
 }
 
 fn accept_tls(key: &CertifiedKey) -> Result<ServerConnection, crate::Failure> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = tenure_client::internal::tls_provider().unwrap();
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

@@ -8,7 +8,7 @@ use std::thread;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tenure_blocking::{Config, Credentials, Error, open_with};
-use tenure_client::internal::{install_tls_provider, password_from_url};
+use tenure_client::internal::{password_from_url, tls_provider};
 use tenure_support::wait::LONG;
 
 /// Offers protocol 4.1, TLS and plugins.
@@ -36,10 +36,12 @@ fn serve(mut socket: TcpStream) -> io::Result<Vec<u8>> {
         send(&mut socket, 2, request)?;
         return Ok(receive(&mut socket).unwrap_or_default());
     }
-    install_tls_provider();
     let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(pair.signing_key.serialize_der().into());
-    let config = ServerConfig::builder().with_no_client_auth();
+    let config = ServerConfig::builder_with_provider(tls_provider().unwrap())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let config = config
         .with_single_cert(vec![pair.cert.der().clone()], key)
         .unwrap();

@@ -8,13 +8,13 @@ use std::{fs, thread};
 use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd,
 };
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use tempfile::NamedTempFile;
+use tenure_client::internal::tls_provider;
 use tokio::runtime::Builder;
 
 /// The error of a client that has reached the login. No URL in this file has a password.
@@ -155,10 +155,11 @@ impl Mock {
     fn with_tls(pem: &str) -> Mock {
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap();
-        let key = ring::sign::any_supported_type(&key).unwrap();
+        let provider = tls_provider().unwrap();
+        let key = provider.key_provider.load_private_key(key).unwrap();
         let resolver = Unchecked(Arc::new(CertifiedKey::new(vec![certificate], key)));
 
-        let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+        let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
