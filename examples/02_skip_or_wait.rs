@@ -23,7 +23,7 @@ async fn main() -> Result<(), Error> {
     }
 
     // `acquire` waits until the first report is finished, but no longer than a minute.
-    let third = locks.lock("report").wait(Duration::from_secs(60));
+    let third = locks.lock("report").wait(Duration::from_mins(1));
     let (third, released) = tokio::join!(third.acquire(), lock.release());
     released?;
     let lock = third?;

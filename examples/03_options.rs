@@ -11,8 +11,8 @@ use tenure::{Error, LockOptions, Locks};
 
 /// Options can be kept in a constant and shared by all locks of one kind.
 const IMPORT: LockOptions = LockOptions::new()
-    .lease(Duration::from_secs(120))
-    .max_hold(Duration::from_secs(3600));
+    .lease(Duration::from_mins(2))
+    .max_hold(Duration::from_hours(1));
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {

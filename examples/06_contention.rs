@@ -34,7 +34,7 @@ async fn main() -> Result<(), Error> {
 
     // By default, any waiting worker may be next. With `fair`, it is the one that has waited
     // longest.
-    let request = locks.lock("printer").fair().wait(Duration::from_secs(60));
+    let request = locks.lock("printer").fair().wait(Duration::from_mins(1));
     let workers = (1..=10).map(|page| request.clone().run(move |_| printer.print(page)));
     try_join_all(workers).await?;
 
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Error> {
     let request = locks
         .lock("printer")
         .max_waiters(1)
-        .wait(Duration::from_secs(60));
+        .wait(Duration::from_mins(1));
     let lock = request.clone().acquire().await?;
     let (waited, refused, _) =
         tokio::join!(request.clone().acquire(), request.acquire(), lock.release());

@@ -52,7 +52,7 @@ pub(crate) fn prepare(who: &str, address: &str) -> BenchResult<Repeat> {
     };
     if name == "bench:shared" {
         for _ in 0..HOLDERS {
-            let held = request(name).lease(Duration::from_secs(3_600));
+            let held = request(name).lease(Duration::from_hours(1));
             runtime.block_on(held.acquire())?.abandon();
         }
     }

@@ -60,7 +60,7 @@ fn print_databases() -> BenchResult<()> {
 
 fn print(store: &str, locks: &BlockingLocks) -> BenchResult<()> {
     let once = |name: &str| {
-        let once = locks.once(name, Duration::from_secs(3_600), |_| {
+        let once = locks.once(name, Duration::from_hours(1), |_| {
             Ok::<_, Error>("x".repeat(100))
         });
         once.map(|once| once.origin)

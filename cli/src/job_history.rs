@@ -15,7 +15,7 @@ use crate::text::{escape_unprintable, readable_label, unescaped_label};
 pub(crate) const HEADINGS: [&str; 5] = ["NAME", "STATE", "LAST SUCCESS", "LAST FAILURE", "HOST"];
 
 /// A success that lies further in the future proves only that a clock is wrong.
-const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(3_600);
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_hours(1);
 
 /// Converts the error of a read. A record of an unknown format is no mistake in the command line.
 pub(crate) fn read_error(error: Error) -> ExitError {

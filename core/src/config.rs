@@ -10,7 +10,7 @@ use crate::time::micros;
 /// The shortest lease: 20 ms.
 pub const MIN_LEASE: Duration = Duration::from_millis(20);
 /// The longest lease: 30 days.
-pub const MAX_LEASE: Duration = Duration::from_secs(MAX_LEASE_DAYS * 24 * 3600);
+pub const MAX_LEASE: Duration = Duration::from_hours(MAX_LEASE_DAYS * 24);
 // `MAX_LEASE` in days. Error messages say `30d`, because `2592000s` is hard to read.
 const MAX_LEASE_DAYS: u64 = 30;
 /// The shortest safety margin: 1 ms.

@@ -188,7 +188,7 @@ fn renewals_allocate_nothing() {
         world.drive();
 
         let before_renewals = allocation_count();
-        world.run(Duration::from_secs(120));
+        world.run(Duration::from_mins(2));
         while_held = allocation_count() - before_renewals;
 
         for id in ids.drain(..) {
@@ -215,7 +215,7 @@ fn ten_thousand_held_leases_are_small() {
     for name in 0..10_000 {
         world.acquire(name, Options::NONE);
     }
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     assert_eq!(world.grants, 10_000);
     let bytes_per_lease = (bytes_in_use() - bytes_before) / 10_000;
     println!(

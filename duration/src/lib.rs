@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::{Span, SpanRelativeTo};
 
-const MAX: Duration = Duration::from_secs(1_000 * 366 * 86_400);
+const MAX: Duration = Duration::from_hours(1_000 * 366 * 24);
 const EXPECTED: &str = "expected a duration such as 250ms, 1.5s, 10m, 1h30m or 1d";
 const TOO_LONG: &str = "a duration must not be longer than 1,000 years";
 

@@ -39,7 +39,7 @@ pub(crate) async fn run(id: u32, folder: &FilePath) -> Result<(), Box<dyn Error>
     // A payment that is sent again gets the response of the first.
     let once = IdempotencyLayer::may_repeat(
         locks.clone(),
-        Duration::from_secs(24 * 3600),
+        Duration::from_hours(24),
         // This shop has one customer. A real one returns the ID of the user who is logged in.
         |_request| Some("customer-1".into()),
     )

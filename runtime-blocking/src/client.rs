@@ -175,7 +175,7 @@ mod tests {
         });
         let config = Config::from_url(&url).unwrap();
         let config = config.polling_only().no_server_checks();
-        let config = config.connect_timeout(Duration::from_secs(60));
+        let config = config.connect_timeout(Duration::from_mins(1));
         let (locks, client) = SharedClient::start(&config, connect_with).unwrap();
         parker::wait(locks.ready()).unwrap();
         (locks, client, serving)

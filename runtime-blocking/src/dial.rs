@@ -109,7 +109,7 @@ mod tests {
 
     fn next_events(poller: &mut mio::Poll) -> Events {
         let mut events = Events::with_capacity(8);
-        while let Err(error) = poller.poll(&mut events, Some(Duration::from_secs(60))) {
+        while let Err(error) = poller.poll(&mut events, Some(Duration::from_mins(1))) {
             assert_eq!(error.kind(), io::ErrorKind::Interrupted);
         }
         events

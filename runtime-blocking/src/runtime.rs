@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(driver_thread.timeout(false), None);
         assert_eq!(driver_thread.timeout(true), Some(CALLER_CHECK_EVERY));
         let mut timer = BlockingRuntime(Connection::new(&driver_thread)).timer();
-        Pin::new(&mut timer).set(driver_thread.clock.now() + Duration::from_secs(3600));
+        Pin::new(&mut timer).set(driver_thread.clock.now() + Duration::from_hours(1));
         assert_eq!(driver_thread.timeout(true), Some(CALLER_CHECK_EVERY));
         Pin::new(&mut timer).set(driver_thread.clock.now());
         assert_eq!(driver_thread.timeout(true), Some(Duration::ZERO));

@@ -319,7 +319,7 @@ impl Timer for TokioTimer {
     fn set(mut self: Pin<&mut Self>, deadline: Tick) {
         // If the deadline is too far away for tokio, wait for a month. The driver then sets the
         // timer again.
-        let month = Duration::from_secs(30 * 24 * 3600);
+        let month = Duration::from_hours(30 * 24);
         let Epoch(epoch) = self.clock.running_clock();
         let instant = epoch.checked_add(self.clock.running_time_at(deadline));
         let instant = instant.unwrap_or_else(|| Instant::now() + month);

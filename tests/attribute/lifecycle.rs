@@ -192,7 +192,7 @@ async fn parameters_are_dropped_before_the_lock_is_released() {
     assert!(matches!(error, Error::Lost(_)), "{error:?}");
     assert_eq!(log.take(), "row:{tx.id}, lost, dropped, dropped");
 
-    let limit = Duration::from_secs(60);
+    let limit = Duration::from_mins(1);
     tokio::time::timeout(limit, write(&locks, tx(), tx(), End::Never))
         .await
         .unwrap_err();

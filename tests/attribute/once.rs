@@ -39,7 +39,7 @@ async fn spawned_method_runs_once_for_each_name_and_again_after_an_error() {
     assert_eq!(payments.await.unwrap(), 2);
 }
 
-#[once("mail", keep = Duration::from_secs(60), locks = locks, at_most_once)]
+#[once("mail", keep = Duration::from_mins(1), locks = locks, at_most_once)]
 fn send<T: Value>(locks: &BlockingLocks, work: impl FnOnce() -> T) -> Result<T, Error> {
     Ok(work())
 }
@@ -124,7 +124,7 @@ fn assert_is_empty(error: &Error, placeholder: &str) {
 async fn empty_value_is_an_error_before_any_work() {
     let (locks, runs) = (tenure::memory(), AtomicU32::new(0));
     // An older program has stored this result for another event.
-    let store = locks.once("event:north:", Duration::from_secs(60), |_| async {
+    let store = locks.once("event:north:", Duration::from_mins(1), |_| async {
         Ok::<u32, Error>(9)
     });
     store.await.unwrap();

@@ -92,7 +92,7 @@ impl WorkloadClient for Tenure {
         for batch in batches(self.held.len(), count) {
             self.held.extend(run_all(&self.runtime, batch.len(), |at| {
                 let request = self.locks.lock(held_name(batch.start + at));
-                let acquired = request.lease(Duration::from_secs(3_600)).acquire();
+                let acquired = request.lease(Duration::from_hours(1)).acquire();
                 async { Ok(acquired.await?) }
             })?);
         }

@@ -17,7 +17,7 @@ const OTHER_TABLES: usize = 50_000;
 const REPETITIONS: u32 = 1_000;
 const WAIT: Duration = Duration::from_secs(30);
 /// Longer than the benchmark, so that no renewal is counted.
-const LEASE: Duration = Duration::from_secs(7_200);
+const LEASE: Duration = Duration::from_hours(2);
 
 /// A server, and how a client connects to it.
 struct Subject<'a> {

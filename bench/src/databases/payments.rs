@@ -52,7 +52,7 @@ pub(crate) fn compare() -> BenchResult<()> {
 }
 
 fn layers(locks: &Locks) -> [Option<IdempotencyLayer>; 3] {
-    let (day, scope) = (Duration::from_secs(86_400), |_: &_| Some("ann".to_owned()));
+    let (day, scope) = (Duration::from_hours(24), |_: &_| Some("ann".to_owned()));
     [
         None,
         Some(IdempotencyLayer::in_transaction(day, scope)),

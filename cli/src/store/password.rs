@@ -20,7 +20,7 @@ pub(super) const VARIABLES: [&str; 2] = [FILE_VARIABLE, password_command::VARIAB
 /// The client reads a file again after half of this time.
 pub(super) const FILE_VALIDITY: Duration = Duration::from_secs(10);
 /// The same for a command. The tokens of AWS last 15 minutes.
-const COMMAND_VALIDITY: Duration = Duration::from_secs(600);
+const COMMAND_VALIDITY: Duration = Duration::from_mins(10);
 /// The time that a command gets, unless the connect timeout is longer.
 const COMMAND_TIME: Duration = Duration::from_secs(30);
 const MAX_KIB: u64 = 64;
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn lifetime_can_be_a_text_a_fraction_or_null() {
-        let hour = Duration::from_secs(3_600);
+        let hour = Duration::from_hours(1);
         for (lifetime, ms) in [
             ("3599", Some(3_599_000)),
             (r#""3599""#, Some(3_599_000)),

@@ -154,7 +154,7 @@ async fn execute(
 ) -> Result<&'static str, Error> {
     let (verb, name) = line.split_once(' ').unwrap_or((line, ""));
     let request = locks.lock(name);
-    let long = request.clone().lease(Duration::from_secs(600));
+    let long = request.clone().lease(Duration::from_mins(10));
     let mut keep = |granted| {
         *lock = Some(granted);
         "granted"

@@ -160,7 +160,7 @@ fn release_during_an_outage_arrives_after_the_exit(case: &Case) {
     pass(1.0);
     client.exit();
     drop(outage);
-    let is_free = eventually(Duration::from_secs(60), || {
+    let is_free = eventually(Duration::from_mins(1), || {
         pass(1.0);
         bystander.ask(&case.command("inspect")) == "free"
     });

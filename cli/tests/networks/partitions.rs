@@ -107,7 +107,7 @@ impl Hosts {
         pass(0.5);
         leaders.iter().flatten().for_each(Leader::start);
         fail_over();
-        let have_successors = eventually(Duration::from_secs(120), || {
+        let have_successors = eventually(Duration::from_mins(2), || {
             pass(1.0);
             all().all(|(_, [_, new])| !new.holds(&witness).is_empty())
         });

@@ -17,7 +17,7 @@ fn start_cache(policy: &str) -> (Redis, Client) {
 fn turn_over(client: &mut Client) {
     let page = "x".repeat(100_000);
     for number in 0..400 {
-        let ttl = Some(Duration::from_secs(100 * 86_400));
+        let ttl = Some(Duration::from_hours(100 * 24));
         client.set(&format!("page{number}"), &page, ttl).unwrap();
     }
 }

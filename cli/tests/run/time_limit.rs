@@ -76,7 +76,7 @@ fn time_limit_ends_a_leader_and_keeps_the_minimum_hold_time() {
         "100",
     ];
     assert_eq!(Tenure::lead(&store, &arguments).code(), Some(124));
-    assert!(store.remaining_lease("a") > Some(Duration::from_secs(3_000)));
+    assert!(store.remaining_lease("a") > Some(Duration::from_mins(50)));
     assert_eq!(
         Tenure::run(&store, &["b", "--time-limit", "0", "true"]).code(),
         Some(64)

@@ -621,7 +621,7 @@ fn user_from_whom_row_level_security_hides_rows_is_refused() {
     };
 
     let locks = database.connect();
-    let request = locks.request("held").lease(Duration::from_secs(3_600));
+    let request = locks.request("held").lease(Duration::from_hours(1));
     let _lock = request.acquire().unwrap();
     administrator.run("create role maker login; create role monitor login; create role colleague");
     on_each_table("alter table TABLE owner to maker; grant all on TABLE to monitor");

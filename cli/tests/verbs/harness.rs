@@ -14,7 +14,7 @@ use tenure::Config;
 use tenure::blocking::{BlockingLock, BlockingLocks};
 use tenure_support::{Attempted, Server, ServerVersion, assert_in_time, clean_command};
 
-pub(crate) const MINUTE: Duration = Duration::from_secs(60);
+pub(crate) const MINUTE: Duration = Duration::from_mins(1);
 
 /// Returns the command `tenure` with these arguments and without a store.
 pub(crate) fn tenure(arguments: &[&str]) -> Command {

@@ -252,6 +252,6 @@ impl Drop for TransactionRequest {
 
 fn wait_ms(time_left: Duration) -> u32 {
     /// Every database accepts this limit. Oracle has the lowest maximum, 32,766 s.
-    const LONGEST: Duration = Duration::from_secs(9 * 3_600);
+    const LONGEST: Duration = Duration::from_hours(9);
     time_left.min(LONGEST).as_nanos().div_ceil(1_000_000) as u32
 }

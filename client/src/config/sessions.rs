@@ -11,7 +11,7 @@ use super::timeouts::MIN_TIMEOUT;
 const DEFAULT_MAX_SILENCE: Duration = Duration::from_secs(15);
 
 /// The longest value of the settings for sessions. It keeps their deadlines from overflowing.
-const MAX_SESSION_TIME: Duration = Duration::from_secs(24 * 3_600);
+const MAX_SESSION_TIME: Duration = Duration::from_hours(24);
 
 impl Config {
     /// Sets how long a request for a session lock keeps its place in the server's queue. It then

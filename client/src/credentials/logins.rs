@@ -34,7 +34,7 @@ const MIN_REFRESH: Duration = Duration::from_millis(100);
 /// The time between calls while the provider has nothing better than expired credentials.
 const EXPIRED_REFRESH: Duration = Duration::from_secs(5);
 /// The time limit of a call doubles after each timeout, up to this or the connect timeout.
-const MAX_CALL_TIME: Duration = Duration::from_secs(60);
+const MAX_CALL_TIME: Duration = Duration::from_mins(1);
 /// Limits the remembered servers, because a cluster's nodes can keep getting new addresses.
 const MAX_SERVERS: usize = 8_192;
 
@@ -444,7 +444,7 @@ mod tests {
         let (mut last, mut sent) = (Logins::new(None, None), Vec::new());
         for minute in 0..70 {
             let mut logins = Logins::new(None, None);
-            logins.follow(&last, Duration::from_secs(60));
+            logins.follow(&last, Duration::from_mins(1));
             if let Ok(login) = logins.choose(Tick::ZERO, "", Duration::MAX) {
                 logins.handle_refused(
                     Tick::ZERO,

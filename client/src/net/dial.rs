@@ -28,7 +28,7 @@ pub(crate) use look_up::{lacks_thread, overdue_look_up};
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The idle time after which TCP checks a connection. Firewalls forget one after 240 s or more.
-pub const KEEPALIVE: Duration = Duration::from_secs(60);
+pub const KEEPALIVE: Duration = Duration::from_mins(1);
 /// The same for session locks, which end with their connection.
 pub const KEEPALIVE_OF_SESSIONS: Duration = Duration::from_secs(10);
 

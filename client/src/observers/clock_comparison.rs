@@ -90,7 +90,7 @@ mod tests {
             let step = clock_comparison.detect_step((tick(1_000), set_to, tick(1_005)), || MARGIN);
             let step = step.expect("an hour is more than the margin");
             assert_eq!(step.forwards, forwards);
-            assert!(step.by.abs_diff(Duration::from_secs(3600)) < MARGIN);
+            assert!(step.by.abs_diff(Duration::from_hours(1)) < MARGIN);
             let next_reading = (tick(2_000), set_to + 1_000, tick(2_005));
             assert_eq!(clock_comparison.detect_step(next_reading, || MARGIN), None);
         }

@@ -75,7 +75,7 @@ impl Clock {
     /// and `tick`.
     pub fn instant(&self, tick: Tick) -> Instant {
         // If the time is too far away for an `Instant`, use a month from now.
-        let month = Duration::from_secs(30 * 24 * 3600);
+        let month = Duration::from_hours(30 * 24);
         let instant = self.running_clock.checked_add(self.running_time_at(tick));
         instant.unwrap_or_else(|| Instant::now() + month)
     }
@@ -286,7 +286,7 @@ mod tests {
 
     use super::*;
 
-    const DAY: Duration = Duration::from_secs(86_400);
+    const DAY: Duration = Duration::from_hours(24);
 
     /// A Linux host whose hardware is 20 ppm fast, which NTP corrects.
     #[derive(Clone, Debug, Default)]

@@ -9,7 +9,7 @@ use tenure_core::error::{ConnectionFault, Failure, ServerError, StoreFault};
 use tenure_core::time::Tick;
 
 /// For how long an error may last. Kubernetes can take two minutes to update a mounted secret.
-pub(crate) const GRACE: Duration = Duration::from_secs(300);
+pub(crate) const GRACE: Duration = Duration::from_mins(5);
 /// The time between two repeats.
 pub(crate) const PAUSE: Duration = Duration::from_secs(2);
 

@@ -6,8 +6,8 @@ use super::database::Parts;
 use super::{Input, Url, kinds, parameters};
 
 const MAX_NAMESPACE_LENGTH: usize = 63;
-const DEFAULT_CLOCK_DIFFERENCE: Duration = Duration::from_secs(60);
-const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(24 * 3_600);
+const DEFAULT_CLOCK_DIFFERENCE: Duration = Duration::from_mins(1);
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_hours(24);
 
 /// The setting `max_clock_difference` becomes a number of milliseconds, or `off`.
 pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {

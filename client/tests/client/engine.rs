@@ -13,9 +13,9 @@ use tenure_client::{Capabilities, Config, Error, LockOptions, Locks, StoreFault}
 use tenure_tokio::TokioRuntime;
 
 /// A duration that is longer than any test takes.
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// How long a test waits, in real time, for something that must happen.
-const MAX_WAIT: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_mins(1);
 
 /// Returns settings with which no reply is late and no renewal is due during a test.
 fn config() -> Config {
@@ -581,12 +581,12 @@ async fn rule_s11_sqlite_url_without_the_sqlite_feature_names_the_missing_featur
 async fn rule_s7_reconnect_may_take_half_of_the_time_until_a_lock_is_lost() -> Result<(), Error> {
     let store = TestStore::default();
     let locks = store
-        .connect_with(config().connect_timeout(Duration::from_secs(300)))
+        .connect_with(config().connect_timeout(Duration::from_mins(5)))
         .await?;
     // The next renewal is due in 120 s, and the lock would be lost in 400 s.
     let _held = locks
         .lock("a")
-        .lease(Duration::from_secs(600))
+        .lease(Duration::from_mins(10))
         .acquire()
         .await?;
     store.fail_next(StoreFault::Io, true);

@@ -85,10 +85,10 @@ fn record_stall(config: &Config) {
     let _lock = runtime.block_on(async {
         let locks = tenure_tokio::memory_config(&config).unwrap();
         let request = locks.lock("order:5").metric_name("order:{id}");
-        let request = request.lease(Duration::from_secs(3_600));
+        let request = request.lease(Duration::from_hours(1));
         request.renew_every(Duration::from_secs(1)).await.unwrap()
     });
-    has_stalled.recv_timeout(Duration::from_secs(60)).unwrap();
+    has_stalled.recv_timeout(Duration::from_mins(1)).unwrap();
 }
 
 /// Returns the names of all metrics in `text`, which has the Prometheus format. Each name is

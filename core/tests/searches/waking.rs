@@ -157,7 +157,7 @@ impl World {
             }
         });
         let now = Tick::from_micros(1_000_000);
-        let lease = LeaseConfig::new(Duration::from_secs(3_600));
+        let lease = LeaseConfig::new(Duration::from_hours(1));
         let timing = lease.build().expect("terms");
         let mut secret = 0;
         let requests = PROCESS_OF_REQUEST.map(|process| {

@@ -61,7 +61,7 @@ impl Scene {
     }
 
     fn request(&mut self, options: Options) -> LeaseId {
-        let lease = LeaseConfig::new(Duration::from_secs(600));
+        let lease = LeaseConfig::new(Duration::from_mins(10));
         self.driver
             .acquire("a", lease, Wait::Forever, options)
             .unwrap()

@@ -48,7 +48,7 @@ fn tls_host(address: SocketAddr, authority: &Authority) -> Outcome<TlsHost> {
 }
 
 fn request(driver: &mut Driver<impl Host>, name: &str, options: Options) -> Outcome<LeaseId> {
-    let lease = LeaseConfig::new(Duration::from_secs(60));
+    let lease = LeaseConfig::new(Duration::from_mins(1));
     Ok(driver.acquire(name, lease, Wait::Forever, options)?)
 }
 
@@ -175,7 +175,7 @@ fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() -> Outcome {
 #[test]
 fn request_with_replicas_also_waits_after_a_restart() -> Outcome {
     let server = Server::start(version()?, &[])?;
-    let lease = Duration::from_secs(3_600);
+    let lease = Duration::from_hours(1);
     let driver = Driver::new(TcpHost::new(server.addr())?, config()?);
     let mut driver = driver.with_wait_after_restart(lease);
     driver.acquire("a", LeaseConfig::new(lease), Wait::Now, REPLICATED)?;

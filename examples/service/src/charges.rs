@@ -15,7 +15,7 @@ use crate::payments::customer;
 pub(crate) fn routes(locks: &Locks, bank: &PgPool) -> Router {
     // No transaction covers a bank. After a crash, nobody knows whether it has charged, so a retry
     // gets 410.
-    let day = Duration::from_secs(24 * 3600);
+    let day = Duration::from_hours(24);
     let layer =
         IdempotencyLayer::for_payments(locks.clone(), day, |request| customer(&request.headers))
             .lease(Duration::from_secs(5))

@@ -13,7 +13,7 @@ use tenure_http::{IdempotencyKey, IdempotencyLayer};
 
 pub(crate) fn routes(database: &PgPool) -> Router {
     // Every retry reaches the handler. The database knows whether it has paid.
-    let day = Duration::from_secs(24 * 3600);
+    let day = Duration::from_hours(24);
     let layer = IdempotencyLayer::in_transaction(day, |request| customer(&request.headers));
     Router::new()
         .route("/payments/{cents}", post(respond).route_layer(layer))
@@ -26,7 +26,7 @@ pub(crate) async fn clean_up(database: PgPool) {
         if let Err(error) = delete_expired(&database).await {
             eprintln!("clean-up: {error}");
         }
-        tokio::time::sleep(Duration::from_secs(600)).await;
+        tokio::time::sleep(Duration::from_mins(10)).await;
     }
 }
 

@@ -204,7 +204,7 @@ async fn drain_finishes_the_handler_of_a_client_that_has_left_and_starts_no_othe
 
 #[tokio::test(start_paused = true)]
 async fn handler_gets_all_of_a_time_limit_above_the_default_max_hold() {
-    let (limit, ends) = (Duration::from_secs(3_600), Arc::default());
+    let (limit, ends) = (Duration::from_hours(1), Arc::default());
     let layer = LockLayer::new(tenure_tokio::memory(), "order").time_limit(limit);
     let almost = limit - Duration::from_millis(10);
     let with_options = LockLayer::new(tenure_tokio::memory(), "order")
@@ -238,7 +238,7 @@ async fn handler_finishes_under_both_locks_after_a_timeout_between_two_layers() 
         assert_eq!(response.status(), 504);
         drop(response);
 
-        sleep(Duration::from_secs(60)).await;
+        sleep(Duration::from_mins(1)).await;
         assert_eq!(locks.list("").await.unwrap().names.len(), 2);
         match is_lost {
             true => drop(locks.force_release("tenant").await.unwrap()),

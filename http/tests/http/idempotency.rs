@@ -34,7 +34,7 @@ use tokio::time::sleep;
 use tower::{Layer, ServiceExt, service_fn};
 use tower_http::catch_panic::CatchPanicLayer;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const SECOND: Duration = Duration::from_secs(1);
 /// The name of the key `k` of the user `ann`, from `printf '%s\n%s' k ann | sha256sum`.
 const NAME: &str = "idempotency:cffacda8a55f2a1f793fad406afcf2c82e0814223a74d5c46d853f5b428715bb";

@@ -22,7 +22,7 @@ use tower::{Layer, Service, ServiceExt, service_fn};
 type Answer = Response<ResponseBody<Body>>;
 
 fn minutes(count: u64) -> Duration {
-    Duration::from_secs(60 * count)
+    Duration::from_mins(count)
 }
 
 fn get() -> Request<()> {

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns settings with which no reply is late and no renewal is due during a test.
 pub(crate) fn config() -> Config {
-    let options = LockOptions::new().lease(Duration::from_secs(3600));
+    let options = LockOptions::new().lease(Duration::from_hours(1));
     Config::in_memory()
         .connect_timeout(TIMEOUT)
         .reply_timeout(3 * TIMEOUT)

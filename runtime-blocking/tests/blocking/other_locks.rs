@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure_blocking::{BlockingHeld, BlockingLocks, Error};
 use tenure_client::once::{NoResult, Origin};
 
-const KEEP: Duration = Duration::from_secs(3_600);
+const KEEP: Duration = Duration::from_hours(1);
 const INTERRUPTED: Result<Origin, Error> = Err(Error::NoResult(NoResult::Interrupted));
 
 fn charge(

@@ -43,7 +43,7 @@ impl Peer {
 
     /// Returns settings with which no reply is late and no renewal is due during a test.
     pub(crate) fn config(&self) -> Config {
-        let options = LockOptions::new().lease(Duration::from_secs(3600));
+        let options = LockOptions::new().lease(Duration::from_hours(1));
         Config::from_url(&format!("redis://127.0.0.1:{}/", self.port))
             .unwrap()
             .polling_only()

@@ -16,7 +16,7 @@ use crate::rig::Rig;
 pub(crate) const SOON: Duration = Duration::from_millis(350);
 pub(crate) const SHORT: Duration = Duration::from_secs(3);
 /// Neither an expiry nor a renewal helps a scenario that has this lease.
-pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
+pub(crate) const HOUR: Duration = Duration::from_hours(1);
 
 pub(crate) const PLAIN: Options = Options::NONE;
 pub(crate) const FENCED: Options = Options {

@@ -13,7 +13,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns settings with which no reply is late and no renewal is due during a test.
 pub(crate) fn config_of(url: &str) -> Config {
-    let options = LockOptions::new().lease(Duration::from_secs(3600));
+    let options = LockOptions::new().lease(Duration::from_hours(1));
     Config::from_url(url)
         .unwrap()
         .polling_only()

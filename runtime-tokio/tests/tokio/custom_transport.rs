@@ -247,7 +247,7 @@ fn connect_simulated() -> (Locks, Driver) {
 
 fn network() -> turmoil::Sim<'static> {
     let mut sim = turmoil::Builder::new()
-        .simulation_duration(Duration::from_secs(60))
+        .simulation_duration(Duration::from_mins(1))
         .tick_duration(Duration::from_millis(2))
         .min_message_latency(Duration::from_millis(1))
         .max_message_latency(Duration::from_millis(10))

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tenure_client::{Error, Locks};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The code under test.
 async fn nightly(locks: &Locks) -> Result<&'static str, Error> {

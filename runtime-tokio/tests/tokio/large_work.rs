@@ -54,7 +54,7 @@ async fn schedule_stores_its_work_once() {
     });
     let stop = async {
         HAS_RUN.notified().await;
-        locks.drain(Duration::from_secs(60)).await;
+        locks.drain(Duration::from_mins(1)).await;
         std::future::pending().await
     };
     let ended = tokio::select! { ended = task => ended, never = stop => never };

@@ -9,7 +9,7 @@ use tenure_client::{Error, LockOptions, Locks};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The events of a test, in order.
 #[derive(Clone, Default)]

@@ -81,7 +81,7 @@ async fn every_request_and_every_lock_has_exactly_one_end_event() {
     request("a").acquire().await.unwrap().abandon();
     drop(request("b").acquire().await.unwrap());
     let lost = request("c").acquire().await.unwrap();
-    tokio::time::sleep(Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_mins(1)).await;
     locks.force_release("c").await.unwrap();
     lost.lost().await;
     drop(lost);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenure_client::{Error, LockOptions};
 use tokio::time::timeout;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn is_refused<T>(result: &Result<T, Error>) -> bool {
     matches!(result, Err(error @ Error::Misconfigured(_)) if error.to_string().contains("itself"))

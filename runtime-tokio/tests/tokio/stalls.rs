@@ -12,7 +12,7 @@ use tenure_support::wait_until;
 use tenure_tokio::memory_config;
 use tokio::runtime::{Builder, Runtime};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const RENEW_EVERY: Duration = Duration::from_millis(50);
 /// Long enough for the watchdog to stand in, if it wrongly does.
 const TIME_TO_STAND_IN: Duration = Duration::from_millis(800);

@@ -34,7 +34,7 @@ async fn lease_is_renewed_for_hours_of_virtual_time() {
     let locks = tenure_tokio::memory();
     let lock = locks.lock("a").lease(LEASE).acquire().await.unwrap();
     for _ in 0..6 {
-        sleep(Duration::from_secs(3600)).await;
+        sleep(Duration::from_hours(1)).await;
         assert!(lock.is_held());
         assert!(lock.remaining() > LEASE / 2);
     }
@@ -95,7 +95,7 @@ async fn lost_lock_becomes_free_when_its_lease_expires() {
 async fn lock_ends_before_its_maximum_hold_time_is_over() {
     let locks = tenure_tokio::memory();
     let start = Instant::now();
-    let max_hold = Duration::from_secs(300);
+    let max_hold = Duration::from_mins(5);
     let request = locks.lock("a").lease(LEASE).max_hold(max_hold);
     let lock = request.acquire().await.unwrap();
     let lost = lock.lost().await;
@@ -118,7 +118,7 @@ async fn wait_times_out_exactly_at_its_limit() {
         Duration::from_millis(1),
         Duration::from_millis(40),
         Duration::from_secs(5),
-        Duration::from_secs(3600),
+        Duration::from_hours(1),
     ] {
         let start = Instant::now();
         let waited = locks.lock("a").wait(Wait::For(wait)).acquire().await;
@@ -145,20 +145,20 @@ async fn waiters_get_the_lock_in_order_of_their_requests() {
                 .lock()
                 .unwrap()
                 .push((number, start.elapsed().as_secs()));
-            sleep(Duration::from_secs(60)).await;
+            sleep(Duration::from_mins(1)).await;
             assert!(lock.is_held());
             lock.release().await.unwrap();
         }));
         // Each request enters the queue before the next one.
         tokio::task::yield_now().await;
     }
-    sleep(Duration::from_secs(60)).await;
+    sleep(Duration::from_mins(1)).await;
     first.release().await.unwrap();
     for waiter in waiters {
         waiter.await.unwrap();
     }
     assert_eq!(*order.lock().unwrap(), [(1, 60), (2, 120), (3, 180)]);
-    assert_at(start, Duration::from_secs(240));
+    assert_at(start, Duration::from_mins(4));
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +166,7 @@ async fn run_stops_the_work_at_the_time_of_the_loss() {
     let locks = tenure_tokio::memory();
     let start = Instant::now();
     let request = locks.lock("a").lease(LEASE).no_renew();
-    let ran = request.run(|_| sleep(Duration::from_secs(3600))).await;
+    let ran = request.run(|_| sleep(Duration::from_hours(1))).await;
     assert!(matches!(ran, Err(RunError::Interrupted(_))));
     assert_at(start, Duration::from_secs(24));
 }
@@ -277,7 +277,7 @@ async fn suspension_beyond_the_lease_ends_the_lock_at_once_and_is_reported_soon(
     assert_eq!(machine.count(), (1, renewed));
 
     // The client no longer renews the lock, and it does not report the loss again.
-    sleep(Duration::from_secs(120)).await;
+    sleep(Duration::from_mins(2)).await;
     assert_eq!(machine.count(), (1, renewed));
     assert!(!lock.is_held());
     assert!(matches!(lock.release().await, Err(ReleaseError::Lost(again)) if again == lost));
@@ -352,7 +352,7 @@ async fn decrease_of_the_suspended_time_is_ignored() {
     machine.seconds.store(0, Ordering::Relaxed);
     assert!(runtime.now() >= before);
     assert!(lock.is_held());
-    sleep(Duration::from_secs(120)).await;
+    sleep(Duration::from_mins(2)).await;
     assert!(lock.is_held());
 }
 
@@ -364,7 +364,7 @@ async fn daily_job_runs_on_seven_days_of_seven() {
             let work = async |_| Ok::<_, Error>(day);
             let once = locks.once("report", Period::days(1), work).await.unwrap();
             assert_eq!(once.value, day);
-            sleep(Duration::from_secs(24 * 3600)).await;
+            sleep(Duration::from_hours(24)).await;
         }
     }
 }

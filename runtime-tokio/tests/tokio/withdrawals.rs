@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 /// The default lease. A grant first waits two thirds of it for its caller.
 const LEASE: Duration = Duration::from_secs(30);
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// A runtime whose driver outlasts its callers, as with `into_async`.
 struct Detached(TokioRuntime);

@@ -8,7 +8,7 @@ use tenure_client::{Cause, Error, Locks, RunError};
 use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 async fn is_taken(locks: &Locks, name: &str) -> bool {
     locks.inspect(name).await.unwrap().is_some()

@@ -25,11 +25,11 @@ const MAX_NEEDED: Duration = Duration::from_secs(7_000_000_000);
 /// Timers are started ahead for holds between these lengths. Shorter ones are mostly the turns of
 /// waiters. Longer ones are renewed so rarely that most timers would go unused.
 const MIN_HOLD_AHEAD: Duration = Duration::from_secs(10);
-const MAX_HOLD_AHEAD: Duration = Duration::from_secs(120);
+const MAX_HOLD_AHEAD: Duration = Duration::from_mins(2);
 /// Each election restarts all leases. So a lease of this length may never end by itself.
-const LONG_LEASE: Duration = Duration::from_secs(3_600);
+const LONG_LEASE: Duration = Duration::from_hours(1);
 /// A lease is overdue this long after its end, so that a usual error of a clock starts no sweep.
-const OVERDUE_AFTER: Duration = Duration::from_secs(600);
+const OVERDUE_AFTER: Duration = Duration::from_mins(10);
 /// A slow server raises the slack of a timer to at most this.
 const MAX_RAISED_SLACK: Duration = Duration::from_secs(5);
 /// How many leases of records a client remembers.

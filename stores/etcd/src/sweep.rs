@@ -20,7 +20,7 @@ use crate::messages::{
 };
 use crate::stopwatch::{self, Reading};
 
-const INTERVAL: Duration = Duration::from_secs(600);
+const INTERVAL: Duration = Duration::from_mins(10);
 /// Each of these leases takes a stream, and renewals need some too.
 const LEASES_AT_ONCE: i64 = 16;
 

@@ -20,7 +20,7 @@ use crate::error;
 /// Past these, a plugin is killed, so that it can run again.
 const LIMITS: InputLimits = InputLimits {
     kib: 1024,
-    time: Duration::from_secs(120),
+    time: Duration::from_mins(2),
 };
 const MAX_MESSAGE_BYTES: u64 = 64 * 1024;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::Api;
 
 /// How long before their expiry credentials are replaced at the earliest.
-const MAX_LEAD: Duration = Duration::from_secs(120);
+const MAX_LEAD: Duration = Duration::from_mins(2);
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// The task of a connection. Dropping this value ends the task.

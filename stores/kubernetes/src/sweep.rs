@@ -12,7 +12,7 @@ use crate::lease::{KEEP_UNTIL, MANAGED_BY};
 use crate::time::SECOND_US;
 
 /// A client sweeps with its first write, and then at most this often.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const INTERVAL: Duration = Duration::from_mins(10);
 
 /// Deletes one Lease after another, so that the commands of the client hardly notice.
 pub(crate) async fn sweep(api: Api) -> Result<(), StoreError> {

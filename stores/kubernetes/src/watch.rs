@@ -23,7 +23,7 @@ use crate::lease::Lease;
 use crate::names::name_of;
 
 /// A watch is replaced after this time, because a proxy can let it fall silent.
-const MAX_AGE: Duration = Duration::from_secs(240);
+const MAX_AGE: Duration = Duration::from_mins(4);
 /// The pauses before a watch that has failed is started again. The pause doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(3);

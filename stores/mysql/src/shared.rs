@@ -364,7 +364,7 @@ mod tests {
     use tenure_core::config::Sharing;
     use tenure_support::servers::mysql::{Server, on_both};
 
-    const TIMEOUT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_mins(1);
     /// One holder, which has a permit of a lock that at most two can share.
     const ONE_HOLDER: &str =
         "insert into tenure_locks (name, token, until_us) values ('lock', '*', 1 << 60);

@@ -162,7 +162,7 @@ mod tests {
     use crate::batch;
     use crate::table::with_table;
 
-    const LEASE: Duration = Duration::from_secs(600);
+    const LEASE: Duration = Duration::from_mins(10);
     const TRY: Action<'_> = Action::Acquire {
         attempt: 1,
         queue: Some(QueueOptions {

@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn statements_have_few_shapes() {
-        let wanted = State::Wanted(Instant::now() + Duration::from_secs(3_600));
+        let wanted = State::Wanted(Instant::now() + Duration::from_hours(1));
         let (mut signals, mut shapes) = (Signals::default(), HashSet::new());
         for number in 0..MAX_SIGNALS {
             signals

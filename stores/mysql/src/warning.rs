@@ -10,7 +10,7 @@ use tenure_client::Risk;
 use crate::cluster::Cluster;
 
 /// A check costs a round trip. It is repeated because a process can use several servers.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 static WARNING: Once = Once::new();
 

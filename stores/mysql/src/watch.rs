@@ -431,7 +431,7 @@ mod tests {
     fn refuse(watch: &mut WatchedKeys, key: &[u8], request: u128) {
         let (names, secret) = (Names::new("lock:", "me").unwrap(), request.to_le_bytes());
         let tokens = TokenFactory::new(&names, &secret, 1);
-        watch.wait(key, &tokens, None, Duration::from_secs(60));
+        watch.wait(key, &tokens, None, Duration::from_mins(1));
     }
 
     #[test]
@@ -463,7 +463,7 @@ mod tests {
         };
         let refusal = Reply::Refused(KeyState {
             holder: KeyHolder::Unknown,
-            remaining: Some(Duration::from_secs(3_600)),
+            remaining: Some(Duration::from_hours(1)),
             will_notify: true,
             force_release_marker: None,
         });

@@ -9,7 +9,7 @@ use tenure_support::servers::mysql::{Server, on_both};
 use tenure_support::wait_until;
 use tenure_support::{Attempted, assert_in_time};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 fn status(server: &Server, name: &str) -> u64 {
     let rows = server.sql(&format!("show global status like '{name}'"));

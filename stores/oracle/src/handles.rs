@@ -13,9 +13,9 @@ use crate::statements::{self, MAX_LOCKS, NO_CHANGE, SUCCESS, TIMEOUT};
 
 /// How often a handle in use is allocated again. The server may give a name another lock ten days
 /// after its last allocation.
-pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_hours(1);
 /// How long the handle of a lock that is not held stays known after its last use.
-const RETENTION: Duration = Duration::from_secs(60);
+const RETENTION: Duration = Duration::from_mins(1);
 
 const KILL_SESSION: &str = "alter system kill session 'SID,SERIAL#,@INST_ID'; for the values, join gv$session with gv$lock \
     (type = 'UL', lmode = 6), and its id1 with lockid in sys.dbms_lock_allocated";

@@ -94,7 +94,7 @@ pub(crate) mod tests {
         let _turn = ONE_AT_A_TIME.lock();
         let files = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
         let files = files.each_ref().map(|it| Identity::at(it.path()).unwrap());
-        let [_open, closed] = files.map(|it| Opened::new(it, Duration::from_secs(60)).unwrap());
+        let [_open, closed] = files.map(|it| Opened::new(it, Duration::from_mins(1)).unwrap());
         drop(closed);
         let is_listed = |file| OPEN.lock().unwrap().iter().any(|(it, _)| *it == file);
         assert_eq!(files.map(is_listed), [true, false]);

@@ -50,7 +50,7 @@ fn main() -> Result<(), Failure> {
 
     for receipt in [1, 2] {
         let paid = first.transaction(|connection| {
-            let day = Duration::from_secs(86_400);
+            let day = Duration::from_hours(24);
             block_on(any::once(&mut Db(connection), "pay", day, async |db| {
                 db.0.batch_execute("insert into payments values (1)")?;
                 Ok::<u64, Failure>(receipt)

@@ -5,7 +5,7 @@ use std::time::Duration;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     const NAME: &str = "jobs:import";
-    const MINUTE: Duration = Duration::from_secs(60);
+    const MINUTE: Duration = Duration::from_mins(1);
     let url = std::env::args().nth(1).unwrap();
     let old = rslock::LockManager::new(vec![url.clone()]);
     let new = tenure::connect(&format!("{url}?prefix=&plain_keys=true")).await?;

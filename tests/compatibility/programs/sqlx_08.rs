@@ -14,7 +14,7 @@ use tenure::sqlite::{rusqlite, transaction};
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 struct Postgres(Transaction<'static, sqlx::Postgres>);
 

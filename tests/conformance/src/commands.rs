@@ -29,7 +29,7 @@ const STEPS: usize = 60;
 /// The maximum number of runs used to shrink a failing sequence.
 const MAX_SHRINK_RUNS: usize = 400;
 /// How long a command may take.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Stores round times to whole milliseconds or whole seconds.
 const ROUNDING: Duration = Duration::from_millis(1_010);
 

@@ -44,7 +44,7 @@ pub const SCENARIOS: [Scenario; 5] = [
 ];
 
 const DELAY: Duration = Duration::from_millis(10);
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Copy, Debug)]
 enum Call {

@@ -15,7 +15,7 @@ use crate::{Failure, Need};
 pub const LEASE: Duration = Duration::from_secs(2);
 /// The default lease in real time. Even its first renewal is due only after three times [`LONG`],
 /// so neither a renewal nor an expiry can explain what a scenario has waited for.
-pub const LONG_LEASE: Duration = Duration::from_secs(300);
+pub const LONG_LEASE: Duration = Duration::from_mins(5);
 /// The timeout for anything that a scenario expects to happen.
 pub const LONG: Duration = Duration::from_secs(20);
 /// Much shorter than [`LEASE`], but enough for a command on a busy machine.

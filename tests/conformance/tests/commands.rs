@@ -134,7 +134,7 @@ fn check(store: Result<TestedStore, Failure>) {
 fn assert_clock_shows_unix_time(engine: &dyn Engine) {
     let estimate = Duration::from_micros(engine.unix_time_us());
     let error = estimate.abs_diff(UNIX_EPOCH.elapsed().unwrap());
-    assert!(error < Duration::from_secs(600), "{error:?}");
+    assert!(error < Duration::from_mins(10), "{error:?}");
 }
 
 fn file(path: &Path) -> Result<TestedStore, Failure> {

@@ -30,7 +30,7 @@ use tenure_support::{Attempted, Cut, Proxy, Side, assert_in_time, eventually};
 use tokio::runtime::Builder;
 
 /// The timeout for anything that a test expects to happen.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 /// After this idle time, a client no longer assumes that its connection is alive.
 const IDLE: Duration = Duration::from_millis(1_500);

@@ -34,7 +34,7 @@ use crate::server::Server;
 use executor::{Executor, Task, TaskOwner};
 
 /// How long only renewals may happen before an endless wait counts as a deadlock.
-const DEADLOCK_AFTER: Duration = Duration::from_secs(6 * 3600);
+const DEADLOCK_AFTER: Duration = Duration::from_hours(6);
 
 /// Runs a simulated world. The seed determines everything that happens in it.
 ///

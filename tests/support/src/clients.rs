@@ -10,7 +10,7 @@ use crate::{Attempted, wait_until};
 /// The timeout for anything that a test expects to happen.
 pub const LONG: Duration = Duration::from_secs(45);
 /// A lease that is neither renewed nor over during a test.
-pub const ENDLESS: Duration = Duration::from_secs(600);
+pub const ENDLESS: Duration = Duration::from_mins(10);
 /// A lease whose end a test waits for.
 pub const SHORT: Duration = Duration::from_secs(3);
 

@@ -14,7 +14,7 @@ use rustix::process::{Pid, kill_process};
 
 use crate::{Failure, Folder, eventually, locked, wait_until};
 
-const START_TIMEOUT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Waits for a line before it executes the program, so the program never runs without its watcher.
 const START: &str = r#"read go && exec "$@""#;

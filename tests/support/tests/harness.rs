@@ -18,7 +18,7 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 const SOON: Duration = Duration::from_secs(20);
-const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
+const MINUTE: Option<Duration> = Some(Duration::from_mins(1));
 
 /// Runs a test on each selected kind of server, and adds the kind to any error.
 fn on_each_server(test: impl Fn(ServerVersion) -> Outcome) -> Outcome {
@@ -156,7 +156,7 @@ fn sacrifice() -> Outcome {
     if std::env::var_os("TENURE_SACRIFICE").is_some() {
         let server = Server::start(any_kind(), &[])?;
         println!("\nstarted {} {}", server.port(), server.folder().display());
-        std::thread::sleep(Duration::from_secs(60));
+        std::thread::sleep(Duration::from_mins(1));
     }
     Ok(())
 }
@@ -387,7 +387,7 @@ fn proxy_delays_each_direction() -> Outcome {
         let took = began.elapsed();
         assert!(took >= Duration::from_millis(60), "{side:?}: {took:?}");
         // If this delay stayed, the reply would time out.
-        proxy.delay(side, Duration::from_secs(3_600));
+        proxy.delay(side, Duration::from_hours(1));
         proxy.delay(side, Duration::ZERO);
         client.ok(&["PING"])?;
     }

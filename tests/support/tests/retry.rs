@@ -14,7 +14,7 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Defines tests that run themselves through [`retry`], with the expected number of tries.
 macro_rules! forged {
@@ -67,7 +67,7 @@ forged! {
         let locks = memory();
         let lock = locks.request("a").lease(HOUR).acquire()?;
         locks.force_release("a")?;
-        lock.lost_timeout(Duration::from_secs(60));
+        lock.lost_timeout(Duration::from_mins(1));
         stall()?.assert_held(&lock, "forged");
         Ok(())
     };
@@ -105,7 +105,7 @@ fn overlap() -> Result<Witness, Failure> {
 fn expired() -> Result<BlockingLock, Error> {
     let request = memory().request("a").lease(Duration::from_millis(500));
     let lock = request.no_renew().acquire()?;
-    lock.lost_timeout(Duration::from_secs(60));
+    lock.lost_timeout(Duration::from_mins(1));
     Ok(lock)
 }
 

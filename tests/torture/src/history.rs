@@ -48,7 +48,7 @@ const MAX_LAG_MS: u64 = 40;
 /// The time that clients get to recover after all faults have ended.
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// A task that runs for this long counts as stuck.
-const STUCK_AFTER: Duration = Duration::from_secs(60);
+const STUCK_AFTER: Duration = Duration::from_mins(1);
 
 /// The result of a history.
 #[derive(Clone, Debug, Default)]

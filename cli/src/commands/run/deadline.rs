@@ -19,7 +19,7 @@ use tenure::blocking::BlockingHeld;
 use super::guard_message::GuardMessage;
 
 /// On macOS, `poll` refuses to wait for more than 24 days.
-const MAX_WAIT: Duration = Duration::from_secs(86_400);
+const MAX_WAIT: Duration = Duration::from_hours(24);
 
 /// The side of `tenure`. It serves one command at a time.
 #[derive(Default)]

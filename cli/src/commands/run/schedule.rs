@@ -24,7 +24,7 @@ use crate::store::SelectedStore;
 use crate::text::escape_unprintable;
 
 /// A first run that begins later than this after its time causes a hint.
-const LATE_AFTER: Duration = Duration::from_secs(60);
+const LATE_AFTER: Duration = Duration::from_mins(1);
 
 /// The state of `tenure schedule` that is kept between runs.
 pub(super) struct ScheduledJob<'a> {

@@ -20,7 +20,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The most repeated writes in one call.
 const MAX_BATCH: usize = 256;
 /// If a key is not written for this long, its caller has given up.
-const FORGET_AFTER: Duration = Duration::from_secs(60);
+const FORGET_AFTER: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct FailedWrites {

@@ -36,7 +36,7 @@ const TIME_TO_CANCEL: Duration = Duration::from_millis(250);
 /// The same if a renewal could be delayed.
 const TIME_TO_CANCEL_WITH_LOCKS: Duration = Duration::from_millis(10);
 /// After a wait has had to give up its connection, the client polls for this long.
-const PAUSE_AT_CONNECTION_LIMIT: Duration = Duration::from_secs(60);
+const PAUSE_AT_CONNECTION_LIMIT: Duration = Duration::from_mins(1);
 /// How long a server can take to notice that a waiting session was closed, and how often the client
 /// tries to connect in that time.
 const TIME_TO_FREE_CONNECTION: Duration = Duration::from_secs(2);

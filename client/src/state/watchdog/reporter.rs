@@ -96,7 +96,7 @@ mod tests {
                 store: "memory",
             };
             reporter.report(audience, Duration::from_secs(1));
-            assert_eq!(calls.recv_timeout(Duration::from_secs(60)), Ok(expected));
+            assert_eq!(calls.recv_timeout(Duration::from_mins(1)), Ok(expected));
         }
     }
 }

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn pause_of_the_whole_process_is_no_long_stall() {
-        let hour = Duration::from_secs(3_600);
+        let hour = Duration::from_hours(1);
         assert_eq!(reports(&mut Vigil::new(true), 1, hour), [1_000]);
     }
 }

@@ -19,7 +19,7 @@ use crate::work::results::stored::read_bytes;
 use crate::work::results::write::{Purpose, Write, Writing};
 
 /// How much longer than a result the history is kept.
-const EXTRA_KEEP: Duration = Duration::from_secs(14 * 86_400);
+const EXTRA_KEEP: Duration = Duration::from_hours(14 * 24);
 /// The lease of a helper lock.
 const LEASE: Duration = Duration::from_secs(10);
 /// How long a write waits for its helper lock. It outlasts a writer that has died.

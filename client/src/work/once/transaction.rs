@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn savepoints_have_only_as_many_names_as_calls_run_at_once() {
-        let call = || InTransaction::new(b"a", &Duration::from_secs(60).into()).unwrap();
+        let call = || InTransaction::new(b"a", &Duration::from_mins(1).into()).unwrap();
         let mut names = BTreeSet::new();
         for _ in 0..1_300 {
             let [outer, inner] = [call(), call()];

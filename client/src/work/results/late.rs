@@ -19,7 +19,7 @@ use crate::types::error::Error;
 use crate::types::options::LockOptions;
 
 /// For how long after the end of its lease a run may still write.
-const WINDOW: Duration = Duration::from_secs(15 * 60);
+const WINDOW: Duration = Duration::from_mins(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Late {

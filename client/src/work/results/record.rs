@@ -17,7 +17,7 @@ use crate::types::outcome::{MAX_RESULT_SIZE, NoResult, Once, Origin};
 use crate::work::periods::span::{Span, StoredTimes};
 
 /// A longer time counts as this one, so that no store overflows.
-const MAX_KEEP: Duration = Duration::from_secs(100 * 365 * 86_400);
+const MAX_KEEP: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// Who last ran the work of [`once`](crate::Request::once), and when. Returned by
 /// [`Locks::last_run`](crate::Locks::last_run).

@@ -15,22 +15,22 @@ use crate::work::results::keep::{Keep, keep_for_period_at};
 use crate::work::results::record::LastRun;
 
 /// No timer notices a step of the wall clock, and some stand still during a suspension.
-const MAX_SLEEP: Duration = Duration::from_secs(60);
+const MAX_SLEEP: Duration = Duration::from_mins(1);
 /// The shortest time between two requests for the same period.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// How soon a loop notices that a record was removed. Each look repeats a warning.
-const RECHECK_AFTER: Duration = Duration::from_secs(300);
+const RECHECK_AFTER: Duration = Duration::from_mins(5);
 /// Pauses stop doubling here.
-const LONG_PAUSE: Duration = Duration::from_secs(3_600);
+const LONG_PAUSE: Duration = Duration::from_hours(1);
 /// The replica whose run has failed pauses half as long again, but at most this much longer. If the
 /// fault is its own, another replica then makes the next attempt.
-const MAX_HANDICAP: Duration = Duration::from_secs(60);
+const MAX_HANDICAP: Duration = Duration::from_mins(1);
 /// If its last run has failed, a replica waits this long before it asks for the next period.
 /// Otherwise, a broken host that is a little faster would keep the job from the other replicas.
 const MAX_YIELD: Duration = Duration::from_secs(1);
 
 /// A new job that is deployed this soon after its time still runs for it.
-const MAX_DELAY_OF_NEW_JOB: Duration = Duration::from_secs(60);
+const MAX_DELAY_OF_NEW_JOB: Duration = Duration::from_mins(1);
 
 /// A reading of both clocks of a host.
 #[derive(Clone, Copy, Debug)]

@@ -13,7 +13,7 @@ use crate::queries::Query;
 use crate::redis::{ConnectionEvent, RedisConfig};
 use crate::replicas::Replicas;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 fn config() -> RedisConfig {
     RedisConfig::new(Names::new("lock:", "me").unwrap())

@@ -14,7 +14,7 @@ use tenure_support::ServerVersion;
 use tenure_support::servers::{mysql, postgres};
 
 const PAGE: &str = include_str!("../../../../docs/databases.md");
-const KEEP: Duration = Duration::from_secs(3_600);
+const KEEP: Duration = Duration::from_hours(1);
 const TABLES: &str = "tenure_locks, tenure_holders, tenure_queue, tenure_results";
 
 /// Returns all options that the section on backups names for a dump, as a shell would pass them.

@@ -128,7 +128,7 @@ fn grant_to_the_next_task_is_read_while_the_last_holder_blocks() {
     let (dropped, has_dropped) = channel();
     let (_end, end) = channel::<()>();
     runtime.spawn(async move {
-        let request = || locks.lock("job").lease(Duration::from_secs(3_600));
+        let request = || locks.lock("job").lease(Duration::from_hours(1));
         let lock = request().await.unwrap();
         tokio::spawn(request().run(async |_| {}));
         // During this work, the other workers fall asleep.

@@ -15,7 +15,7 @@ use tenure_support::{Cut, Proxy, assert_in_time};
 use crate::replica::{Replica, response, send_with, status};
 use crate::start_redis;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_mins(2);
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {

@@ -50,7 +50,7 @@ fn short_lease_does_not_use_the_end_of_a_long_timer() {
     });
 }
 
-pub(crate) const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_hours(24);
 
 fn long_leases(server: &Server) -> usize {
     let leases = leases(server, &[]).into_iter();

@@ -23,7 +23,7 @@ use crate::connection::MySqlConnection;
 use crate::sql::{NOW, value};
 use crate::table::{Guard, MySqlTable};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 const TABLES: [&str; 4] = [
     "tenure_locks",

@@ -7,7 +7,7 @@ use tenure_support::servers::mysql::Server;
 
 use crate::caller::Caller;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Returns the result of a query, which must be the same on both nodes once they have caught up.
 pub(crate) fn on_all_nodes(nodes: &[Server; 2], sql: &str) -> Vec<String> {

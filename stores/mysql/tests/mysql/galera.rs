@@ -21,7 +21,7 @@ use crate::caller::CREATE_EFFECTS;
 use crate::cluster::{self, on_all_nodes};
 
 /// Long enough that no lock expires during a test.
-const LEASE: Duration = Duration::from_secs(600);
+const LEASE: Duration = Duration::from_mins(10);
 
 /// Returns the nodes. One test at a time uses them, so that its requests really meet.
 fn nodes() -> MutexGuard<'static, [Server; 2]> {

@@ -17,7 +17,7 @@ use tenure_support::servers::mysql::{Server, Session, on_shared};
 use tenure_support::wait::LONG;
 
 const KEY: &[u8] = b"a";
-const LEASE: Duration = Duration::from_secs(3_600);
+const LEASE: Duration = Duration::from_hours(1);
 const GRANTED: Reply = Reply::Granted { fence: None };
 
 /// Creates the commands of one request for a fair or shared lock.

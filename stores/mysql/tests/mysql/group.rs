@@ -12,7 +12,7 @@ use crate::caller::CREATE_EFFECTS;
 use crate::cluster;
 use crate::galera::warnings_of_transaction_locks;
 
-const LEASE: Duration = Duration::from_secs(600);
+const LEASE: Duration = Duration::from_mins(10);
 
 #[test]
 #[ignore = "starts a group"]

@@ -11,7 +11,7 @@ use tenure_support::{Attempted, assert_in_time, wait_until};
 use crate::imitations::relay::{Relay, Route, Rule};
 use crate::imitations::{config, connect, start_mariadb};
 
-const LEASE: Duration = Duration::from_secs(600);
+const LEASE: Duration = Duration::from_mins(10);
 
 /// Set for one message. A slow retry could keep the row locked after the last `kill`.
 static SHOULD_DELAY: AtomicBool = AtomicBool::new(false);

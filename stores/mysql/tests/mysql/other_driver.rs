@@ -14,7 +14,7 @@ use tenure_support::servers::mysql::{Server, on_shared};
 
 use crate::transactions::limit_of_wait;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The obvious adapter.
 struct Db<const SEVERAL: bool = false>(Conn);

@@ -11,7 +11,7 @@ use tenure_blocking::{BlockingLocks, Cause};
 use tenure_support::servers::mysql::{Server, on_both};
 use tenure_support::{Attempted, Proxy, ServerVersion, free_address, wait_until};
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 fn connect(server: &Server) -> BlockingLocks {
     let locks = server.connect_by(&format!("{}&mode=session", server.url()));

@@ -9,9 +9,9 @@ use tenure_support::servers::mysql::{Server, on_shared};
 use tenure_support::{Attempted, wait_until};
 
 /// The timeout for anything that a test expects to happen.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 /// Long enough that no lock expires before a test times out.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE: Duration = Duration::from_mins(5);
 
 fn reader(locks: &BlockingLocks) -> BlockingRequest {
     locks.request("a").lease(LEASE).wait(LONG).shared()

@@ -29,7 +29,7 @@ fn with_slow_replies(test: impl FnOnce(&Server, &BlockingLocks, BlockingLock)) {
     let locks = open_with(&config, tenure_mysql::open).unwrap();
     let held = locks
         .request("held")
-        .lease(Duration::from_secs(300))
+        .lease(Duration::from_mins(5))
         .acquire()
         .unwrap();
     let connections = proxy.counts().connections;

@@ -16,7 +16,7 @@ fn pay(server: &Server, name: &str, tenant: &str, sql: &str) -> Result<String, F
     Runtime::new().unwrap().block_on(async {
         let mut conn = Conn::from_url(server.url_of("root", tenant)).await?;
         let mut open = conn.start_transaction(TxOpts::default()).await?;
-        let day = Duration::from_secs(86_400);
+        let day = Duration::from_hours(24);
         let paid = transaction::once(&mut open, name, day, async |open| {
             open.query_drop(sql).await?;
             open.query_drop("insert into a.payments values (1)").await?;

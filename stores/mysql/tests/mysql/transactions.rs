@@ -242,7 +242,7 @@ fn _sqlx_futures_are_send(pool: sqlx::MySqlPool) {
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Has an effect, and then returns `result`.
 async fn pay(

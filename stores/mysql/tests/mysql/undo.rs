@@ -15,7 +15,7 @@ use tokio::sync::Barrier;
 
 use crate::caller::{CREATE_EFFECTS, Caller};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const LOCK_FIRST: &str = "update pair set value = 1 where id = 1";
 const LOCK_SECOND: &str = "update pair set value = 1 where id = 2";
 

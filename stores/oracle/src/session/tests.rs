@@ -10,7 +10,7 @@ use tenure_support::servers::oracle::Oracle;
 use super::*;
 use crate::address;
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 const SHORT: Duration = Duration::from_millis(50);
 
 pub(crate) fn addresses(url: &str) -> Vec<Arc<Address>> {

@@ -12,7 +12,7 @@ use crate::{LONG, connect, connect_driver, is_free, request_by_hand};
 
 /// Acquires a lock that is not renewed during a test.
 fn hold(locks: &BlockingLocks) -> BlockingLock {
-    let request = locks.request("a").lease(Duration::from_secs(3_600));
+    let request = locks.request("a").lease(Duration::from_hours(1));
     request.wait(LONG).acquire().unwrap()
 }
 

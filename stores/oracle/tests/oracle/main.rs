@@ -15,7 +15,7 @@ use tenure_support::servers::oracle::Oracle;
 use tenure_tokio::TokioRuntime;
 
 /// Long enough for anything that must happen.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 fn connect(url: &str) -> BlockingLocks {
     open_with(&Config::from_url(url).unwrap(), tenure_oracle::open).unwrap()

@@ -8,7 +8,7 @@ use tenure_client::once::Origin;
 use tenure_support::Attempted;
 use tenure_support::servers::postgres::Server;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Each write is the last before its crash, because a later commit would take it to the disk too.
 #[test]

@@ -129,7 +129,7 @@ fn table_for_results_is_added_with_the_schema_and_the_owner_of_the_locks() {
     let locks = database
         .connect_with("search_path=first,second,third")
         .unwrap();
-    let keep = std::time::Duration::from_secs(3_600);
+    let keep = std::time::Duration::from_hours(1);
     locks
         .once("a", keep, |_| Ok::<_, tenure_blocking::Error>(()))
         .unwrap();

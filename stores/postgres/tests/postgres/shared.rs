@@ -10,7 +10,7 @@ use tenure_support::wait_until;
 use tenure_support::{Attempted, assert_in_time};
 
 /// Long enough that no lock expires before a test times out.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE: Duration = Duration::from_mins(5);
 
 fn reader(locks: &BlockingLocks) -> BlockingRequest {
     locks.request("a").lease(LEASE).shared()

@@ -19,7 +19,7 @@ fn replays_of_large_results_make_progress() {
     let database = server.database();
     let once = |locks: &BlockingLocks, number: u32| {
         let work = |_: &_| Ok::<_, Error>(vec![7_u8; 60_000]);
-        locks.once(format!("{number}"), Duration::from_secs(3_600), |lock| {
+        locks.once(format!("{number}"), Duration::from_hours(1), |lock| {
             work(&lock)
         })
     };

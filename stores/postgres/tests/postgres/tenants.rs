@@ -9,7 +9,7 @@ use tenure_support::servers::postgres::{Database, Server};
 use tokio::runtime::Runtime;
 use tokio_postgres::NoTls;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Creates the tenants `a`, `b` and `a,b`. Only `public` and `own` have the tables of Tenure.
 fn prepare(database: &Database<'_>) {

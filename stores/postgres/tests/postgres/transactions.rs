@@ -164,7 +164,7 @@ fn numeric_ids_exclude_other_programs() {
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Has an effect, and then returns `result`.
 async fn pay(

@@ -131,7 +131,7 @@ fn lease_of_another_boot_is_never_shortened_and_ends_within_its_length() {
 fn minimum_hold_and_the_renewal_of_an_older_client_do_not_move() {
     let file = File::new();
     assert!(file.acquire(1, Sharing::Exclusive, at(0, 0)));
-    let after_release = AfterRelease::KeepLocked(Duration::from_secs(3_600));
+    let after_release = AfterRelease::KeepLocked(Duration::from_hours(1));
     let release = Action::Release {
         attempts: &[1],
         holder_token_count: 1,

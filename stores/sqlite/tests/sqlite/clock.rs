@@ -11,7 +11,7 @@ use tenure_sim::{Client, Sim, World};
 use tenure_support::Attempted;
 
 const LEASE: Duration = Duration::from_secs(30);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The wall clock that all clients share. It stores its offset from the simulated time, in
 /// microseconds.

@@ -40,7 +40,7 @@ async fn wait_with_free_descriptors(free: usize) {
     files.truncate(files.len() - free);
 
     let (locks, driver) = tenure_sqlite::open(TokioRuntime::new(), &config).unwrap();
-    let waiter = tokio::spawn(locks.lock("a").wait(Duration::from_secs(60)).acquire());
+    let waiter = tokio::spawn(locks.lock("a").wait(Duration::from_mins(1)).acquire());
     tokio::spawn(driver);
     let error = locks.try_acquire("b").await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error:?}");

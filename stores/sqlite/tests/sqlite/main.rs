@@ -14,7 +14,7 @@ use tenure_client::Config;
 
 /// Returns settings for a test in real time, with timeouts that a slow machine does not reach.
 fn config_of(path: &Path) -> Config {
-    let timeout = Duration::from_secs(60);
+    let timeout = Duration::from_mins(1);
     Config::in_file(path)
         .connect_timeout(timeout)
         .reply_timeout(timeout)

@@ -21,7 +21,7 @@ fn on_each_kind_of_file(test: impl Fn([Connection; 2])) {
         let folder = tempfile::tempdir().unwrap();
         let connections = [(); 2].map(|()| {
             let connection = Connection::open(folder.path().join("app.db")).unwrap();
-            connection.busy_timeout(Duration::from_secs(60)).unwrap();
+            connection.busy_timeout(Duration::from_mins(1)).unwrap();
             connection
         });
         // The dropped table leaves free pages.

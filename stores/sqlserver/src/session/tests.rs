@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 const SHORT: Duration = Duration::from_millis(100);
 
 fn open(server: &SqlServer) -> SqlServerSession {

@@ -8,7 +8,7 @@ use tenure_support::servers::sqlserver::SqlServer;
 use crate::{LONG, connect, eventually, is_taken};
 
 /// No renewal is due during a test.
-const LONG_LEASE: Duration = Duration::from_secs(3_600);
+const LONG_LEASE: Duration = Duration::from_hours(1);
 
 /// <https://github.com/madelson/DistributedLock/issues/5>
 #[test]

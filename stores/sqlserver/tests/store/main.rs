@@ -12,7 +12,7 @@ use tenure_blocking::{BlockingLocks, Config, open_with};
 use tenure_support::{Attempted, eventually};
 
 /// Only a test that fails waits this long.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 fn connect(url: &str) -> BlockingLocks {
     open_with(&Config::from_url(url).unwrap(), tenure_sqlserver::open).unwrap()

@@ -11,7 +11,7 @@ use super::{Step, names};
 
 /// The first request is a writer, and the others share the lock.
 const REQUESTS: usize = 10;
-const WAITER_LEASE: Duration = Duration::from_secs(6_000);
+const WAITER_LEASE: Duration = Duration::from_mins(100);
 
 /// An endless iterator of steps.
 pub(super) struct Bursts {

@@ -10,8 +10,8 @@ use super::{Step, names};
 
 const SHARING: Sharing = Sharing::Limited(3);
 const SHORT_LEASE: Duration = Duration::from_secs(1_000);
-const LEASE: Duration = Duration::from_secs(3_000);
-const WAITER_LEASE: Duration = Duration::from_secs(6_000);
+const LEASE: Duration = Duration::from_mins(50);
+const WAITER_LEASE: Duration = Duration::from_mins(100);
 
 /// Returns the steps. After each, the holders and the TTL of the lock are compared.
 pub(super) fn steps() -> impl Iterator<Item = Step> {

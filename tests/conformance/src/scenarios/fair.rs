@@ -91,7 +91,7 @@ async fn rule_s19_fair_waiter_that_gives_up_does_not_delay_the_others(
     let (a, b, c) = &clients;
     let (name, order) = (test.name("n"), Order::in_queue(a.locks(), test.name("n")));
     // The waiter lease is so long that the test times out if a waiter does not leave the queue.
-    let options = fair(&test).waiter_lease(Duration::from_secs(600));
+    let options = fair(&test).waiter_lease(Duration::from_mins(10));
     let guard = a.acquire_free(&name, options.clone()).await?;
     let have_left = AtomicBool::new(false);
     let leaving = async {

@@ -33,7 +33,7 @@ fn long_lease(test: &TestContext) -> LockOptions {
 /// Waits for a lock, and fails if nothing wakes the waiter.
 async fn woken(test: &TestContext, client: &TestClient, name: &str) -> Result<Guard, Failure> {
     // The last attempt of a wait would find the lock free.
-    let options = long_lease(test).wait(Duration::from_secs(3_600));
+    let options = long_lease(test).wait(Duration::from_hours(1));
     // So would the attempt that renews a watch, which etcd and Kubernetes make after 20 s.
     let limit = Duration::from_secs(15);
     match test.within(limit, client.acquire(name, options)).await {
@@ -107,7 +107,7 @@ async fn rule_s9_idle_waiter_does_not_poll_and_is_woken(test: TestContext) -> Ou
     for (number, options) in kinds.into_iter().enumerate() {
         let name = test.name(&number.to_string());
         let guard = holder.acquire_free(&name, plain.clone()).await?;
-        let waiting = waiter.acquire(&name, options.wait(Duration::from_secs(3_600)));
+        let waiting = waiter.acquire(&name, options.wait(Duration::from_hours(1)));
         let mut waiting = pin!(waiting);
         tokio::select! { biased;
             _ = &mut waiting => return Err("the wait has ended beside the holder".into()),

@@ -30,7 +30,7 @@ scenarios! {
     session_locks_refuse_once: [Session];
 }
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Calls `once` with work that returns `value`.
 async fn offer<T: Value>(locks: &Locks, name: &str, value: T) -> Result<(T, Origin), Error> {

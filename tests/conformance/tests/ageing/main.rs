@@ -26,7 +26,7 @@ const RUNS: [(&str, i32, i32); 3] = [("fast", 8, 8), ("slow", -8, -8), ("raw-fas
 /// in another way. This delay keeps the drift of a busy client below that.
 const DELAY: Duration = Duration::from_millis(20);
 
-const TIME_LIMIT: Duration = Duration::from_secs(480);
+const TIME_LIMIT: Duration = Duration::from_mins(8);
 
 fn main() -> ExitCode {
     if let [_, verb, url, run] = &Vec::from_iter(env::args())[..]

@@ -12,7 +12,7 @@ use tenure_support::Failure;
 
 use super::*;
 
-const KEEP: Duration = Duration::from_secs(3_600);
+const KEEP: Duration = Duration::from_hours(1);
 const RECEIPT: u32 = 7;
 const READ: &str = "select 1";
 const WRITE: &str = "insert into effects values (1)";

@@ -18,9 +18,9 @@ const NAME: &str = "once_holds_across_processes_and_kills";
 const PROCESSES: usize = 5;
 const CALLERS: usize = 10;
 const NAMES: u64 = 500;
-const KEEP: Duration = Duration::from_secs(3_600);
+const KEEP: Duration = Duration::from_hours(1);
 /// After this time, a process that gets no results gives up.
-const LONG: Duration = Duration::from_secs(240);
+const LONG: Duration = Duration::from_mins(4);
 
 pub(crate) fn trials() -> Vec<Trial> {
     let name = |store: &str| format!("{NAME}::{store}");

@@ -14,7 +14,7 @@ use tenure_support::{Attempted, seeds};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
-const LEASE: Duration = Duration::from_secs(3_000);
+const LEASE: Duration = Duration::from_mins(50);
 
 /// Polls a future for `span`, without dropping it afterwards.
 async fn poll_for(world: &World, mut future: Pin<&mut impl Future>, span: Duration) {
@@ -47,7 +47,7 @@ fn two_tasks_can_renew_a_lock_at_the_same_time() {
                     done.lock().unwrap().push((n, result.is_ok()));
                 });
             }
-            world.sleep(Duration::from_secs(300)).await;
+            world.sleep(Duration::from_mins(5)).await;
             let _ = lock.is_held();
         });
         stuck += usize::from(seen.lock().unwrap().len() != 2);
@@ -81,7 +81,7 @@ fn a_renewal_ends_when_another_task_releases_the_lock() {
                 let result = lock.release().await;
                 done.lock().unwrap().push(format!("{result:?}"));
             });
-            world.sleep(Duration::from_secs(300)).await;
+            world.sleep(Duration::from_mins(5)).await;
         });
         let seen = seen.lock().unwrap().clone();
         if seen.len() != 2 {
@@ -176,7 +176,7 @@ fn force_release_with_a_dropped_future_still_wakes_local_waiters() {
                 let mut forcing = pin!(locks.force_release(name));
                 poll_for(&world, forcing.as_mut(), MS / 100).await;
             }
-            world.sleep(Duration::from_secs(60)).await;
+            world.sleep(Duration::from_mins(1)).await;
         });
         assert!(seen.lock().unwrap().unwrap() < 10 * MS);
         assert!(seen_lost.lock().unwrap().is_some());
@@ -211,7 +211,7 @@ fn cancelled_renewal_does_not_delay_the_report_of_a_loss() {
             world.sleep(120 * MS).await;
             let start = world.now();
             server.delete("lock:a");
-            world.sleep(Duration::from_secs(60)).await;
+            world.sleep(Duration::from_mins(1)).await;
             drop(lock);
             let at = seen.lock().unwrap().unwrap_or(world.now());
             at - start
@@ -265,7 +265,7 @@ fn inspect_is_not_blocked_by_a_task_that_is_not_polled() {
             Poll::Ready(())
         })
         .await;
-        world.sleep(Duration::from_secs(60)).await;
+        world.sleep(Duration::from_mins(1)).await;
     });
     let took = seen.lock().unwrap().unwrap();
     assert!(took < 10 * MS, "{took:?}");

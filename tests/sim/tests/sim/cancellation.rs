@@ -12,7 +12,7 @@ use tenure_client::{Error, LockOptions, Locks};
 use tenure_sim::{Client, ServerModel, Sim};
 
 const SECOND: Duration = Duration::from_secs(1);
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {

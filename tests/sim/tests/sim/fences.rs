@@ -8,7 +8,7 @@ use tenure_sim::{ServerHandle, ServerModel, Sim, World};
 
 const SERVER_MODELS: [ServerModel; 4] = ServerModel::ALL;
 const HOUR: i64 = 3_600_000;
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const COUNTER: &str = "lock:{lock:n}:fence";
 
 #[derive(Clone)]
@@ -66,7 +66,7 @@ fn fences_never_decrease_when_the_clock_is_set_back_an_hour() {
         assert!(left > DAY + Duration::from_secs(3_590), "{left:?}");
         test.world.sleep(DAY + Duration::from_secs(1)).await;
         assert!(test.counter().is_some());
-        test.world.sleep(Duration::from_secs(3_600)).await;
+        test.world.sleep(Duration::from_hours(1)).await;
         assert!(test.counter().is_none());
         assert!(test.fence().await > second);
     });

@@ -25,7 +25,7 @@ use Feature::*;
 use Runs::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-const KEEP: Duration = Duration::from_secs(86_400);
+const KEEP: Duration = Duration::from_hours(24);
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 /// Longer than all leases, waits and work together.
 const PATIENCE: Duration = Duration::from_secs(40);

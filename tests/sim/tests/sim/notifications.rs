@@ -22,7 +22,7 @@ const WAKE_UP_TIME: Duration = Duration::from_micros(2_400);
 /// read of the TTL, and jitter.
 const SOON: Duration = Duration::from_micros(10_000);
 /// Long enough that no lock is renewed or expires during a test.
-const LONG_LEASE: Duration = Duration::from_secs(3_000);
+const LONG_LEASE: Duration = Duration::from_mins(50);
 const LONG: Duration = Duration::from_secs(100);
 
 #[derive(Clone)]

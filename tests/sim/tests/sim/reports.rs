@@ -8,7 +8,7 @@ use tenure_client::{Config, Locks};
 use tenure_sim::{ServerModel, Sim, check_seeds};
 use tenure_support::Attempted;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn two_clients(seed: u64) -> (Sim, Locks, Locks) {
     let mut sim = Sim::new(seed);

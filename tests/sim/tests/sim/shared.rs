@@ -15,7 +15,7 @@ const fn ms(n: u64) -> Duration {
 }
 
 /// Long enough that no lease expires during a test.
-const LONG: Duration = Duration::from_secs(600);
+const LONG: Duration = Duration::from_mins(10);
 
 struct TestContext {
     world: World,

@@ -64,7 +64,7 @@ fn rule_s28_rival_that_only_polls_gets_its_turn() {
             let config = Config::from_url("redis://db").unwrap().polling_only();
             let rival = world.client().connect_config(&config).await.unwrap();
             let began = world.now();
-            let request = rival.lock("job").wait(Duration::from_secs(120));
+            let request = rival.lock("job").wait(Duration::from_mins(2));
             drop(request.acquire().await.unwrap());
             world.now() - began
         })

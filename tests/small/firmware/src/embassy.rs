@@ -21,7 +21,7 @@ use tenure_core::driver::Host;
 use tenure_embassy::{Error, LeaseConfig, Locks, Names, RedisConfig, Session, Transport};
 
 /// So long that a busy machine causes no timeout.
-const LEASE: Duration = Duration::from_secs(120);
+const LEASE: Duration = Duration::from_mins(2);
 
 #[inline(never)] // It may use the floating-point unit, which its caller turns on.
 fn main(board: Board) -> ! {

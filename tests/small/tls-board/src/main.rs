@@ -32,10 +32,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let locks = Locks::new(RedisConfig::new(Names::new("lock:", "board")?), random)
         .on_connection_event(|event| println!("{event:?}"));
     let fair = Options {
-        fair_waiter_lease: Some(Duration::from_secs(60)),
+        fair_waiter_lease: Some(Duration::from_mins(1)),
         ..Options::NONE
     };
-    let timing = LeaseConfig::new(Duration::from_secs(60)).renew_every(Duration::from_millis(100));
+    let timing = LeaseConfig::new(Duration::from_mins(1)).renew_every(Duration::from_millis(100));
     let request = locks.lock("job").timing(timing).options(fair);
     let work = request.run(async |lock| {
         println!("held");

@@ -23,9 +23,9 @@ const MAX_LATE_WAIT: Duration = Duration::from_secs(2);
 const NEVER: Duration = Duration::from_micros(u64::MAX);
 /// The lease of session locks. It does not end during a race, so only the end of a session frees
 /// the lock of a killed process.
-const SESSION_LEASE: Duration = Duration::from_secs(600);
+const SESSION_LEASE: Duration = Duration::from_mins(10);
 /// How long after the end of a race a process may still wait for a lock that it must get.
-const MAX_OVERTIME: Duration = Duration::from_secs(120);
+const MAX_OVERTIME: Duration = Duration::from_mins(2);
 
 /// The settings of a race.
 pub struct Race<'a> {

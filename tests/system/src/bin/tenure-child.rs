@@ -12,7 +12,7 @@ use tenure_client::{Cause, Config, Event, Lock, LockOptions, Locks, Observer};
 use tokio::runtime::{Builder, Runtime};
 
 /// Longer than any test.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -22,7 +22,7 @@ use tenure_system::{Contenders, Contest};
 type Outcome = Result<(), Failure>;
 
 /// Longer than any test.
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// A lock with these options notices a change soon, and a busy machine does not make it expire.
 fn renewed_often() -> LockOptions {

@@ -13,7 +13,7 @@ type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
 const LEASE: Duration = Duration::from_secs(30);
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Starts a server that replies only to the handshake.
 fn silent_server() -> Result<ScriptedServer, Failure> {

@@ -42,7 +42,7 @@ fn with_short_timeouts(url: &str) -> String {
 /// Acquires a lock that is renewed often, and that a stall of the machine does not end.
 fn hold_often_renewed(tenure: &TestClient) -> Result<Lock, Failure> {
     let options = LockOptions::new()
-        .lease(Duration::from_secs(3_600))
+        .lease(Duration::from_hours(1))
         .renew_every(Duration::from_millis(400));
     Ok(tenure.wait(tenure.locks().lock(NAME).options(options).acquire())??)
 }

@@ -26,7 +26,7 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 /// Long enough that no key expires within `SOON`.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE: Duration = Duration::from_mins(5);
 /// Short enough that a leaked lock is renewed before the test ends.
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 /// The delay that the proxy adds to a round trip.

@@ -13,7 +13,7 @@ use tenure_support::{
     wait_until,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Holds up the thread that closes the client, until a call of `once` has ended.
 struct SlowWaker {

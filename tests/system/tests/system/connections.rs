@@ -7,7 +7,7 @@ use tenure_support::{Client, Failure, Server, ServerVersion, TestClient, has_ipv
 type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// These values contain every character that is special in a URL.
 const USER: &str = "us:er@/?#[]%25&=+;";
 const PASSWORD: &str = "p:a@s/s?w#o%r&d=+;\"'ü ";

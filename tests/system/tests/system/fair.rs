@@ -21,9 +21,9 @@ type Outcome = Result<(), Failure>;
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
 /// Long enough that no lock expires before a test times out.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE: Duration = Duration::from_mins(5);
 /// Longer than a test.
-const WAITER_LEASE: Duration = Duration::from_secs(120);
+const WAITER_LEASE: Duration = Duration::from_mins(2);
 /// Requests less than a round trip apart may swap places. This outlasts a trip that stalls for 2 s.
 const BETWEEN_REQUESTS: Duration = Duration::from_millis(2_500);
 const QUEUE: &str = "lock:{lock:a}:queue";

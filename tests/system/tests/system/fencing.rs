@@ -12,7 +12,7 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(20);
 const DAY_US: u64 = 86_400_000_000;
 const COUNTER: &str = "lock:{lock:a}:fence";

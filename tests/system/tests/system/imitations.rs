@@ -187,7 +187,7 @@ fn imitated_ruvio_0_3_needs_scripts_only_for_results() -> Outcome {
     assert!(!relay.commands().iter().any(|command| command.is("EVAL")));
 
     for value in [1_u32, 2] {
-        let once = locks.once("b", Duration::from_secs(600), |_| Ok::<_, Error>(value))?;
+        let once = locks.once("b", Duration::from_mins(10), |_| Ok::<_, Error>(value))?;
         assert_eq!(once.value, 1);
     }
     let error = locks.request("c").fenced().try_acquire().unwrap_err();

@@ -15,7 +15,7 @@ use crate::parallel::on_all_kinds;
 
 type Outcome = Result<(), Failure>;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// The older systems use a UUID without hyphens as their token.
 const TOKEN: &str = "9b2c4e71a0d84f3c8e5d6a7b1c2d3e4f";
 const OTHER_TOKEN: &str = "00000000000040008000000000000000";
@@ -162,7 +162,7 @@ fn assert_hides_token(shown: &str) {
 #[test]
 fn lock_of_an_older_system_excludes_tenure() -> Outcome {
     on_each_server(|Case { older, .. }, _, tenure, client, key| {
-        let lease = Duration::from_secs(300);
+        let lease = Duration::from_mins(5);
         let began = Instant::now();
         assert!(older.acquire(client, key, TOKEN, lease)?);
         let attempt = tenure.wait(tenure.locks().try_acquire(NAME))?;

@@ -17,7 +17,7 @@ type Outcome = Result<(), Failure>;
 
 const PROCESSES: usize = 3;
 /// The timeout for anything that the test expects to happen.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 const LEASE: Duration = Duration::from_secs(1);
 /// How often each fault is injected.
 const ROUNDS: usize = 3;

@@ -13,7 +13,7 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 const LEASE: Duration = Duration::from_secs(10);
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const SOON: Duration = Duration::from_secs(20);
 
 fn on_each_server(test: impl Fn(&Server, &TestClient, &mut Client) -> Outcome) -> Outcome {
@@ -34,7 +34,7 @@ fn has_min_hold_placeholder(client: &mut Client) -> Result<bool, Failure> {
     let token = client.get(&key_of("a"))?.ok_or("no key")?;
     let left = client.pttl(&key_of("a"))?.ok_or("it does not expire")?;
     assert!(
-        left > HOUR - Duration::from_secs(60) && left <= HOUR,
+        left > HOUR - Duration::from_mins(1) && left <= HOUR,
         "{left:?}"
     );
     Ok(token.starts_with(b"tn1:c:"))

@@ -18,7 +18,7 @@ type Outcome = Result<(), Failure>;
 /// The timeout for anything that a test expects to happen.
 const LONG: Duration = Duration::from_secs(20);
 /// Long enough that no lock is renewed or expires before a test times out.
-const LEASE: Duration = Duration::from_secs(300);
+const LEASE: Duration = Duration::from_mins(5);
 
 fn runtime() -> Result<Runtime, Failure> {
     let mut builder = Builder::new_multi_thread();

@@ -14,9 +14,9 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// A lock with this lease is not renewed within [`SOON`], so only a notification reports its loss.
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 /// More than the rounding of any time that a server reports.
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(20);

@@ -22,7 +22,7 @@ async fn rule_s2_reply_in_the_socket_is_read_even_if_tokio_has_not_noticed_it()
     });
     let (locks, mut driver) = connect_with(runtime, &Config::from_url(&server.url())?)?;
     let lock = tokio::select! {
-        lock = locks.lock("a").lease(Duration::from_secs(300)).acquire() => lock?,
+        lock = locks.lock("a").lease(Duration::from_mins(5)).acquire() => lock?,
         () = &mut driver => unreachable!("the client is still open"),
     };
     // From here on, nothing is awaited, so tokio does not check the socket.

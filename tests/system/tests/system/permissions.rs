@@ -17,7 +17,7 @@ type Outcome = Result<(), Failure>;
 const NAME: &str = "orders";
 const KEYS: &str = "~lock:*";
 const SOON: Duration = Duration::from_secs(20);
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// Returns the title and the commands of the table row for a server.
 const fn row(kind: ServerVersion) -> (&'static str, &'static [&'static str]) {

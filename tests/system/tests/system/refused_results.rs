@@ -40,9 +40,7 @@ async fn refused_result_is_one_warning_that_names_the_cause() {
     let locks = tenure_tokio::connect_config(&config).await.unwrap();
 
     for (name, origin) in [("allowed", Origin::Ran), ("refused", Origin::RanNotStored)] {
-        let once = locks.once(name, Duration::from_secs(60), async |_| {
-            Ok::<_, Error>(1u32)
-        });
+        let once = locks.once(name, Duration::from_mins(1), async |_| Ok::<_, Error>(1u32));
         assert_eq!(once.await.unwrap().origin, origin);
     }
     let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
@@ -64,7 +62,7 @@ async fn lock_is_released_if_the_record_of_a_start_is_refused() {
     let locks = tenure_tokio::connect(&url).await.unwrap();
 
     let request = locks.lock("job").at_most_once();
-    let once = request.once(Duration::from_secs(3_600), async |_| Ok::<_, Error>(()));
+    let once = request.once(Duration::from_hours(1), async |_| Ok::<_, Error>(()));
     let outcome = once.await;
     assert!(matches!(outcome, Err(Error::Denied(_))), "{outcome:?}");
     let next = locks.lock("job").wait(Duration::from_secs(20)).acquire();

@@ -18,7 +18,7 @@ use crate::parallel::on_all_kinds;
 type Outcome = Result<(), Failure>;
 
 /// Longer than any test, so that a key is gone only if the client has deleted it.
-const LEASE: Duration = Duration::from_secs(3_600);
+const LEASE: Duration = Duration::from_hours(1);
 /// A lease whose end a test waits for.
 const SHORT_LEASE: Duration = Duration::from_secs(3);
 const WITHIN: Duration = Duration::from_millis(200);
@@ -325,7 +325,7 @@ fn locks_that_wait_for_replicas_do_not_delay_other_locks() -> Outcome {
         replica.freeze(true);
         let slow = LockOptions::new()
             .lease(LEASE)
-            .replicas(1, Duration::from_secs(60));
+            .replicas(1, Duration::from_mins(1));
         let waiting = tenure.spawn(tenure.locks().lock("a").options(slow).acquire());
         let plain = tenure.locks().lock("b").lease(LEASE);
         // If this request were queued behind the `WAIT`, the test would time out.

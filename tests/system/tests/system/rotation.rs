@@ -16,9 +16,9 @@ use tenure_support::{
 
 type Outcome = Result<(), Failure>;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// A lock with this lease is not renewed within [`SOON`], unless the test asks for it.
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const SOON: Duration = Duration::from_secs(20);
 
 fn on_each_server(test: impl Fn(&mut Server, &mut Client) -> Outcome) -> Outcome {

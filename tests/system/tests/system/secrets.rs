@@ -34,7 +34,7 @@ const NAME: &str = "orders";
 const KEY: &str = "lock:orders";
 const PASSWORD: &str = "hunter2/h%s:e@cret";
 const ESCAPED_PASSWORD: &str = "hunter2%2Fh%25s%3Ae%40cret";
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// The lease of a lock whose end a test waits for.
 const SHORT_LEASE: Duration = Duration::from_secs(2);
 /// The wait of requests that are expected to fail.

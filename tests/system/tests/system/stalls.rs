@@ -22,7 +22,7 @@ use tokio::runtime::{Builder, Runtime};
 type Outcome = Result<(), Failure>;
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn kind() -> ServerVersion {
     ServerVersion::selected()[0]

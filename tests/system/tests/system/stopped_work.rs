@@ -8,7 +8,7 @@ use tenure_client::once::{NoResult, Origin, Period, Schedule};
 use tenure_support::wait::LONG;
 use tenure_support::{Cut, Proxy, Server, ServerVersion, key_of, wait_until};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const LEASE: Duration = Duration::from_secs(3);
 
 struct Scene {

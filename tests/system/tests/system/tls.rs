@@ -19,8 +19,8 @@ use tenure_support::{
 type Outcome = Result<(), Failure>;
 
 const NAME: &str = "orders";
-const MINUTE: Duration = Duration::from_secs(60);
-const HOUR: Duration = Duration::from_secs(3_600);
+const MINUTE: Duration = Duration::from_mins(1);
+const HOUR: Duration = Duration::from_hours(1);
 const SOON: Duration = Duration::from_secs(20);
 const NAMES: &[&str] = &["127.0.0.1", "db.test"];
 

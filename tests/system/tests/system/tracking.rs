@@ -9,8 +9,8 @@ use tenure_support::{
     eventually, key_of,
 };
 
-const LEASE: Duration = Duration::from_secs(300);
-const LONG: Duration = Duration::from_secs(120);
+const LEASE: Duration = Duration::from_mins(5);
+const LONG: Duration = Duration::from_mins(2);
 const NAMES: usize = 2_000;
 /// How many requests are made at once.
 const TASKS: usize = 50;

@@ -22,7 +22,7 @@ const fn ms(n: u64) -> Duration {
 }
 
 /// Long enough that no lease and no waiter lease expires during a test.
-const LONG: Duration = Duration::from_secs(600);
+const LONG: Duration = Duration::from_mins(10);
 /// The round trip of a command, plus time for the driver.
 const TRIP: Duration = ms(3);
 
@@ -419,7 +419,7 @@ impl Process {
                 let request_count = self.test.request_count.fetch_add(1, Ordering::Relaxed);
                 let spec = RequestSpec {
                     fair: Some(waiter_lease),
-                    ..RequestSpec::wait(ms(2_000 + request_count), Duration::from_secs(60))
+                    ..RequestSpec::wait(ms(2_000 + request_count), Duration::from_mins(1))
                 };
                 let (checked, options) = self.register(spec);
                 let mut acquiring = Box::pin(self.locks.lock("n").options(options).acquire());

@@ -19,7 +19,7 @@ const OTHER_TOKEN: &str = "+theirs";
 /// The reply of a script that has found another holder, with an hour left.
 const REFUSAL: &str = "*2\r\n$6\r\ntheirs\r\n:3600000";
 const FAIR: Options = Options {
-    fair_waiter_lease: Some(Duration::from_secs(60)),
+    fair_waiter_lease: Some(Duration::from_mins(1)),
     fence_above: None,
     rotate_token: false,
     max_waiters: None,

@@ -14,7 +14,7 @@ use super::*;
 
 const KEY: &str = "lock:pump";
 /// The server counts in real time, so no key expires during a test.
-const LEASE: Duration = Duration::from_secs(600);
+const LEASE: Duration = Duration::from_mins(10);
 const ROUND_TRIP: Duration = Duration::from_secs(1);
 
 /// Its clock does not depend on the speed of the server. It moves only a few bytes at a time.

@@ -13,7 +13,7 @@ use super::late_results::{claim, leave_after};
 use super::*;
 
 const NOT_STORED: Outcome = Ok((1, Origin::RanNotStored));
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// The events that need a person, the replays, and the successes of periodic jobs.
 #[derive(Default)]

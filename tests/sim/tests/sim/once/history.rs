@@ -9,7 +9,7 @@ use tenure_client::once::{Origin, Period};
 
 use crate::once::{FAILURE, LATENCY, MS, SECOND, options, simulate, slow};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 #[test]
 fn runs_of_an_hourly_job_outlast_a_long_weekend_and_then_expire() {

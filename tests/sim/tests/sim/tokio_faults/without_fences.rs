@@ -59,7 +59,7 @@ fn semaphore_passes_if_calls_with_a_lost_permit_do_not_count() {
 
 #[test]
 fn schedule_has_a_run_in_each_period() {
-    const MINUTE: Duration = Duration::from_secs(60);
+    const MINUTE: Duration = Duration::from_mins(1);
 
     check_seeds(0..5, |seed| {
         let minutes = Arc::new(Mutex::new(BTreeSet::new()));

@@ -20,7 +20,7 @@ use crate::{Client, ExecutedCommand, Failure, Monitor, Server};
 pub const LONG: Duration = Duration::from_secs(20);
 
 /// A timeout that does not fire on a busy machine.
-const PATIENT: Duration = Duration::from_secs(60);
+const PATIENT: Duration = Duration::from_mins(1);
 
 /// Returns the key of a lock. The name must not need escaping.
 #[must_use]

@@ -31,7 +31,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
 ];
 
 const NAME: &str = "orders";
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 /// Enough for a round trip on a busy machine, and much shorter than the leases.
 const SOON: Duration = Duration::from_secs(20);
 /// How often a test that depends on a race is repeated.

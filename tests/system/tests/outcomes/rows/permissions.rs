@@ -22,7 +22,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
 ];
 
 const NAME: &str = "orders";
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 const PASSWORD: &str = "hunter2-hunter2";
 
 /// Creates a user with these ACL rules. Returns a URL with its credentials.

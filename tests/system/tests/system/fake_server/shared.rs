@@ -78,7 +78,7 @@ fn rule_s20_simulated_shared_lock_has_the_same_holders_and_limits() -> Result<()
             let began = Instant::now();
             let mut generator = Generator(Rng::new(seed));
             let mut pair = ServerPair::new(server, server_model)?;
-            let first_floor = (UNIX_EPOCH.elapsed()? + Duration::from_secs(3_600)).as_micros();
+            let first_floor = (UNIX_EPOCH.elapsed()? + Duration::from_hours(1)).as_micros();
             for _ in 0..100 {
                 let command = generator.crowded(first_floor);
                 pair.real.execute(&command)?;
