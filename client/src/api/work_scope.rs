@@ -1,6 +1,7 @@
 //! Knows under which locks the current thread is working.
 
 use std::cell::RefCell;
+use std::mem::DropGuard;
 use std::slice;
 use std::sync::Arc;
 
@@ -46,14 +47,10 @@ impl WorkScope {
 
     /// Calls `work` inside this scope.
     pub fn enter<T>(self, work: impl FnOnce() -> T) -> T {
-        struct Leave;
-        impl Drop for Leave {
-            fn drop(&mut self) {
-                let _dropped_after_borrow = SCOPES.try_with(|scopes| scopes.borrow_mut().pop());
-            }
-        }
         let _ = SCOPES.try_with(|scopes| scopes.borrow_mut().push(self));
-        let _leave = Leave;
+        let _leave = DropGuard::new((), |()| {
+            let _dropped_after_borrow = SCOPES.try_with(|scopes| scopes.borrow_mut().pop());
+        });
         work()
     }
 

@@ -2,6 +2,7 @@
 //! behaviour of servers.
 
 use std::future::{Future, poll_fn};
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -112,16 +113,11 @@ async fn run_returns_the_result_if_the_lock_was_held_to_the_end() {
 
 #[tokio::test(start_paused = true)]
 async fn run_cancels_the_work_when_the_lock_is_lost() {
-    struct Dropped(Arc<AtomicU32>);
-    impl Drop for Dropped {
-        fn drop(&mut self) {
-            self.0.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
     let locks = memory();
     let dropped = Arc::new(AtomicU32::new(0));
-    let guard = Dropped(Arc::clone(&dropped));
+    let guard = DropGuard::new(Arc::clone(&dropped), |dropped| {
+        dropped.fetch_add(1, Ordering::Relaxed);
+    });
     let result = locks
         .lock("a")
         .lease(SECOND)

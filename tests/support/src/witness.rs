@@ -10,6 +10,7 @@ use std::fmt::Display;
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Write as _};
+use std::mem::DropGuard;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::{Mutex, MutexGuard};
@@ -173,15 +174,7 @@ impl Drop for Witness {
 /// Runs `check` when the result is dropped, however the test ends. Its error is a violation.
 #[must_use]
 pub fn check_at_end(check: impl FnMut() -> Result<(), String>) -> impl Sized {
-    struct AtEnd<F: FnMut() -> Result<(), String>>(F);
-
-    impl<F: FnMut() -> Result<(), String>> Drop for AtEnd<F> {
-        fn drop(&mut self) {
-            (self.0)().unwrap_or_else(report);
-        }
-    }
-
-    AtEnd(check)
+    DropGuard::new(check, |mut check| check().unwrap_or_else(report))
 }
 
 /// Fails the test for good. A second panic would abort the other tests of the process.

@@ -11,10 +11,10 @@
 //! # }
 //! ```
 
+use std::mem::DropGuard;
 use std::ops::{Deref, DerefMut};
 
 use ::sqlx::mysql::{MySqlConnection, MySqlDatabaseError, MySqlRow};
-use ::sqlx::pool::PoolConnection;
 use ::sqlx::{
     AssertSqlSafe, Connection as _, Error, Executor, MySql, MySqlPool, Row as _, Transaction,
 };
@@ -81,19 +81,10 @@ impl<'c> Statements for ReadCommitted<'c> {
 /// # Errors
 /// The error of the pool or of a statement.
 pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'static>, Error> {
-    /// If the call is dropped halfway, the level must not apply to somebody else's transaction.
-    struct Unbegun(Option<PoolConnection<MySql>>);
-
-    impl Drop for Unbegun {
-        fn drop(&mut self) {
-            self.0.iter_mut().for_each(PoolConnection::close_on_drop);
-        }
-    }
-
-    let mut unbegun = Unbegun(None);
-    let connection = unbegun.0.insert(pool.acquire().await?);
-    Executor::execute(&mut **connection, SET_READ_COMMITTED).await?;
-    let connection = unbegun.0.take().expect("it was just put there");
+    // If the call is dropped halfway, the level must not apply to somebody else's transaction.
+    let mut unbegun = DropGuard::new(pool.acquire().await?, |mut it| it.close_on_drop());
+    Executor::execute(&mut **unbegun, SET_READ_COMMITTED).await?;
+    let connection = DropGuard::dismiss(unbegun);
     let transaction = Transaction::begin(connection, None).await?;
     Ok(ReadCommitted(any::ReadCommitted(transaction)))
 }

@@ -1,5 +1,6 @@
 //! Mistakes in a blocking loop around `Driver`. The loop and the test are those of the manual.
 
+use std::mem::DropGuard;
 use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -239,19 +240,16 @@ fn loop_that_spins_on_the_time_of_the_simulation_fails() {
 
 #[test]
 fn destructor_that_waits_for_a_time_ends_at_a_crash() {
-    struct Waits;
-    impl Drop for Waits {
-        fn drop(&mut self) {
-            let end = now() + SECOND;
-            while now() < end {
-                spend(CALL);
-            }
+    fn wait((): ()) {
+        let end = now() + SECOND;
+        while now() < end {
+            spend(CALL);
         }
     }
 
     let program = |host| -> Result<(), ConfigError> {
         ask_once(host);
-        let _waits = Waits;
+        let _waits = DropGuard::new((), wait);
         loop {
             spend(SECOND);
         }
