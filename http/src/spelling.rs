@@ -20,7 +20,7 @@ pub(crate) fn of_uuid(value: &str) -> Option<Cow<'_, str>> {
 /// Returns the canonical spelling, if the value is a decimal integer of any size.
 pub(crate) fn of_integer(value: &str) -> Option<Cow<'_, str>> {
     let value = value.trim_ascii();
-    let digits = value.strip_prefix(['+', '-']).unwrap_or(value);
+    let digits = value.trim_prefix(['+', '-']);
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }

@@ -223,7 +223,7 @@ impl PlaceholderSource {
         let (source, name) = match placeholder.split_once('.') {
             Some((source, name)) => (Some(source), name),
             // Routes spell a wildcard `{*rest}`; its parameter is `rest`.
-            None => (None, placeholder.strip_prefix('*').unwrap_or(placeholder)),
+            None => (None, placeholder.trim_prefix('*')),
         };
         if name.is_empty() {
             return Err(format!("`{{{placeholder}}}` names no value"));

@@ -23,7 +23,7 @@ pub(crate) fn build(root: &Path) -> Result<(), Box<dyn std::error::Error>> {
     let summary = read(root, "docs/SUMMARY.md")?;
     let pages = files
         .iter()
-        .filter_map(|file| file.strip_prefix("docs/")?.strip_suffix(".md"));
+        .filter_map(|file| file.strip_circumfix("docs/", ".md"));
     let mut complaints = links::broken(root, &files)?;
 
     for page in pages {

@@ -144,7 +144,7 @@ fn short_list(files: &BTreeSet<String>) -> String {
     let mut folders: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for file in files {
         let (folder, name) = file.rsplit_once('/').unwrap_or(("", file));
-        let name = name.strip_suffix(".rs").unwrap_or(name);
+        let name = name.trim_suffix(".rs");
         folders.entry(folder).or_default().push(name);
     }
     let lists = folders

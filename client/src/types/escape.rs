@@ -37,7 +37,7 @@ struct EscapingWriter<'a, 'b>(&'a mut fmt::Formatter<'b>);
 impl Write for EscapingWriter<'_, '_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for part in text.split_inclusive(must_escape) {
-            let unescaped = part.strip_suffix(must_escape).unwrap_or(part);
+            let unescaped = part.trim_suffix(must_escape);
             self.0.write_str(unescaped)?;
             for byte in part[unescaped.len()..].bytes() {
                 write!(self.0, "%{byte:02X}")?;

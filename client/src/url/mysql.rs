@@ -20,9 +20,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
         database::split_address(with_socket.as_deref().unwrap_or(parts.address))?;
     database::fill_login_and_database(&mut settings, login, name)?;
     // The driver for Go writes `tcp(host:port)`.
-    let of_go = address
-        .strip_prefix("tcp(")
-        .and_then(|address| address.strip_suffix(')'));
+    let of_go = address.strip_circumfix("tcp(", ')');
     let mut hosts = database::hosts(of_go.unwrap_or(address), &settings)?;
     match (&hosts[..], settings.get("socket")) {
         ([_], Some(socket)) => hosts = vec![(socket.to_owned(), None)],

@@ -19,7 +19,7 @@ pub(super) fn unwrap(text: &str) -> Result<&str, String> {
     }
     let text = text.trim_start_matches('\u{feff}').trim();
     let mut quotes = ['"', '\''].into_iter();
-    let unquoted = quotes.find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
+    let unquoted = quotes.find_map(|quote| text.strip_circumfix(quote, quote));
     Ok(unquoted.unwrap_or(text).trim())
 }
 

@@ -43,7 +43,7 @@ fn hash(parts: &Parts, body: &[u8]) -> [u8; 32] {
 fn without_boundary(request: &Parts, body: &[u8]) -> Option<Vec<u8>> {
     let delimiter = format!("\r\n--{}", boundary(request)?).into_bytes();
     // The first delimiter needs no line break before it.
-    let mut rest = body.strip_prefix(&delimiter[2..]).unwrap_or(body);
+    let mut rest = body.trim_prefix(&delimiter[2..]);
     let mut normal = Vec::with_capacity(body.len());
     loop {
         let end = rest.windows(delimiter.len()).position(|it| it == delimiter);

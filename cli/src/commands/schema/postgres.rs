@@ -18,10 +18,7 @@ const TABLES: [&str; 4] = [
 /// Among several, a later one may have the tables already. New tables in the first would hide them.
 pub(super) fn only_schema(url: &DatabaseUrl) -> Option<String> {
     let path = search_path(url)?.trim();
-    let name = match path
-        .strip_prefix('"')
-        .and_then(|rest| rest.strip_suffix('"'))
-    {
+    let name = match path.strip_circumfix('"', '"') {
         Some(quoted) if !quoted.replace("\"\"", "").contains('"') => quoted.replace("\"\"", "\""),
         None if !path.contains([',', '"']) => path.to_ascii_lowercase(),
         _ => return None,

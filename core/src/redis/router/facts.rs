@@ -123,7 +123,7 @@ fn add_map(facts: &mut Facts, map: ClusterMap) {
 fn open_slots(reply: &Value<'_>) -> Option<String> {
     let words = reply.as_bytes()?.split(u8::is_ascii_whitespace);
     let slots = words.filter_map(|word| {
-        let inner = word.strip_prefix(b"[")?.strip_suffix(b"]")?;
+        let inner = word.strip_circumfix(b"[", b"]")?;
         inner.split(|byte| *byte == b'-').next().map(escape_text)
     });
     Some(Vec::from_iter(slots).join(" "))

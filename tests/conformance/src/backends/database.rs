@@ -194,9 +194,7 @@ impl Backend for InDatabase {
             ..
         } = self.dialect();
         // Scenarios use the Redis key of the fence counter. In a database, the counter is a column.
-        if let Some(key) = key.strip_prefix("lock:{")
-            && let Some(key) = key.strip_suffix("}:fence")
-        {
+        if let Some(key) = key.strip_circumfix("lock:{", "}:fence") {
             let fence =
                 format!("select fence from tenure_locks where {name} = '{key}' and fence > 0");
             let fence = self.run(&fence)?.pop();

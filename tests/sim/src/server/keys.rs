@@ -526,7 +526,7 @@ impl SetOptions {
 
 /// Parses an integer as real servers do: without a plus sign, spaces or leading zeros.
 pub(crate) fn number(text: &[u8]) -> Option<i64> {
-    let digits = text.strip_prefix(b"-").unwrap_or(text);
+    let digits = text.trim_prefix(b"-");
     let plain = match digits {
         [b'0'] => text.len() == 1,
         [b'1'..=b'9', ..] => true,

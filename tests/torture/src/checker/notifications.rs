@@ -288,7 +288,7 @@ fn check_waiters(
         });
 
         // The process may also assume that it holds the lock until it checks the key.
-        let name = key.strip_prefix(b"lock:").unwrap_or(key).to_vec();
+        let name = key.trim_prefix(b"lock:").to_vec();
         let event_counts = state.event_counts.get(&(*client, name));
         let noticed_at = event_counts.and_then(|event_counts| match event_counts.holds {
             0 => event_counts.ended_at,
