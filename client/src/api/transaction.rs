@@ -99,7 +99,7 @@ impl<E: std::error::Error> std::error::Error for TransactionLockError<E> {
 /// # Errors
 /// `Taken` unless the name is locked.
 pub fn locked_or_taken<E>(is_locked: bool) -> Result<(), TransactionLockError<E>> {
-    is_locked.then_some(()).ok_or(TransactionLockError::Taken)
+    is_locked.ok_or(TransactionLockError::Taken)
 }
 
 /// Measures how long a lock on your own connection is held. **Dropping it releases nothing.**

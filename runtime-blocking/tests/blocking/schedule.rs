@@ -25,7 +25,7 @@ fn threads_retry_a_job_until_it_succeeds_and_end_with_a_drain() {
             request.schedule(schedule, |_held, run| {
                 assert!(run.period.contains(&SystemTime::now()));
                 sender.send(run.attempt).unwrap();
-                (run.attempt == 2).then_some(()).ok_or("failed")
+                (run.attempt == 2).ok_or("failed")
             })
         })
     });

@@ -396,7 +396,7 @@ async fn check(row: Row, verb: Verb, place: Place) -> Result<(), &'static str> {
     } else {
         ((row.is_obeyed)(&case()).await, "obey it")
     };
-    is_right.then_some(()).ok_or(expected)
+    is_right.ok_or(expected)
 }
 
 #[tokio::test(start_paused = true)]

@@ -135,7 +135,7 @@ impl Host for Board {
         assert!(!self.is_open);
         self.when_ready(|board| {
             board.is_open = !board.is_refusing;
-            board.is_open.then_some(()).ok_or("no cable")
+            board.is_open.ok_or("no cable")
         })
     }
 

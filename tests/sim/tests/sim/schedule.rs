@@ -104,7 +104,7 @@ impl Service {
             let working = world.sleep(secs(length));
             async move {
                 working.await;
-                succeeds.then_some(()).ok_or("failed")
+                succeeds.ok_or("failed")
             }
         });
         client.spawn(async move {

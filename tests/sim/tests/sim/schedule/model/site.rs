@@ -130,7 +130,7 @@ impl Site {
         } else {
             End::Failed
         };
-        succeeds.then_some(()).ok_or("the run fails")
+        succeeds.ok_or("the run fails")
     }
 
     fn stored_success(&self) -> Option<u64> {
