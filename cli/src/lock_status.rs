@@ -113,9 +113,7 @@ impl LockStatus<'_> {
 
         for (index, (label, since)) in waiters(inspection).enumerate() {
             let waited = since.map(|since| format_duration(since.elapsed().unwrap_or_default()));
-            let waited = waited
-                .map(|time| format!(" (for {time})"))
-                .unwrap_or_default();
+            let waited = waited.map_or_default(|time| format!(" (for {time})"));
             let key = if index == 0 { "Waiting:" } else { "" };
             add_line(key, &format!("{}{waited}", readable_label(Some(label))));
         }

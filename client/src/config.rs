@@ -193,10 +193,7 @@ impl Config {
 
     /// Returns what earlier clients have learnt, if this one replaces them.
     pub(crate) fn learnt<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        self.succession
-            .as_ref()
-            .map(Succession::get)
-            .unwrap_or_default()
+        self.succession.as_ref().map_or_default(Succession::get)
     }
 
     /// Disables notifications from the server. Waiters then poll, and the client detects the loss

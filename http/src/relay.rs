@@ -85,6 +85,6 @@ impl Receiver {
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
-        self.size.map(SizeHint::with_exact).unwrap_or_default()
+        self.size.map_or_default(SizeHint::with_exact)
     }
 }

@@ -203,10 +203,7 @@ impl DriverThread {
 
     fn take_lost_callbacks(&self) -> Vec<Callback> {
         let mut lost_callbacks = lock(&self.lost_callbacks);
-        lost_callbacks
-            .as_mut()
-            .map(std::mem::take)
-            .unwrap_or_default()
+        lost_callbacks.as_mut().map_or_default(std::mem::take)
     }
 }
 

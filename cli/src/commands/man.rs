@@ -195,7 +195,7 @@ fn render_page(command: Command) -> std::io::Result<String> {
     let command_name = command.get_name().to_owned();
     let is_main_page = command.has_subcommands();
     let has_store_option = command.get_arguments().any(|arg| arg.get_id() == "store");
-    let to_text = |text: Option<&StyledStr>| text.map(ToString::to_string).unwrap_or_default();
+    let to_text = |text: Option<&StyledStr>| text.map_or_default(ToString::to_string);
     let example = to_text(command.get_before_help());
     let notes = to_text(command.get_after_long_help().or(command.get_after_help()));
     let (notes, exit_statuses) = notes.split_once("Exit status: ").unwrap_or((&notes, ""));

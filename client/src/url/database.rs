@@ -347,7 +347,7 @@ pub(super) fn store_hosts(settings: &mut Settings, hosts: &[Host], default_port:
         list(&|(_, port)| port.unwrap_or(default_port).to_string()),
     );
     let shown = list(&|(name, port)| {
-        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+        let port = port.map_or_default(|port| format!(":{port}"));
         if name.contains([':', '/']) {
             format!("[{name}]{port}")
         } else {

@@ -230,11 +230,7 @@ impl LeaseTable {
         if is_local_holder {
             last_seen.holder = Holder::labelled(self.names.label(), None);
             last_seen.taken_at = Some(now);
-            last_seen.turn = source
-                .last_seen
-                .as_ref()
-                .map(|it| it.turn)
-                .unwrap_or_default();
+            last_seen.turn = source.last_seen.as_ref().map_or_default(|it| it.turn);
         } else {
             *last_seen = source.last_seen.as_deref().cloned().unwrap_or_default();
             // Copy the error only if it is a temporary server or connection error. Other errors may

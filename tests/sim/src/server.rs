@@ -254,8 +254,7 @@ impl Server {
         self.keys.expire(now_ms);
         let name = words
             .first()
-            .map(|word| word.to_ascii_uppercase())
-            .unwrap_or_default();
+            .map_or_default(|word| word.to_ascii_uppercase());
         let args = words.get(1..).unwrap_or_default();
 
         // A cluster node, a sentinel or the server's mode may answer in place of the command.

@@ -165,7 +165,7 @@ impl Runs {
             };
             let times = [*held_since, run.period_start, run.began_at, run.ended_at];
             let times = times.map(|time| unix_ms(time).to_string()).join(":");
-            let status = run.exit_status.map(|it| it.to_string()).unwrap_or_default();
+            let status = run.exit_status.map_or_default(|it| it.to_string());
             let _ = writeln!(text, "{state}:{id}:{number}:{times}:{status}:{}", run.label);
         }
         text.into_bytes().into()

@@ -52,8 +52,7 @@ impl FirstMaps {
             Some([one, other].map(|seed| {
                 members
                     .get(*seed)
-                    .map(|it| it.address().to_string())
-                    .unwrap_or_default()
+                    .map_or_default(|it| it.address().to_string())
             }))
         });
         match strangers {

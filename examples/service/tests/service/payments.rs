@@ -210,7 +210,7 @@ fn send_payment(address: SocketAddr, path: &str, key: usize) -> io::Result<TcpSt
 fn attempt(address: SocketAddr, path: &str, key: usize, timeout: Duration) -> String {
     let sent = send_payment(address, path, key);
     let sent = sent.and_then(|it| it.set_read_timeout(Some(timeout)).map(|()| it));
-    sent.map(response).unwrap_or_default()
+    sent.map_or_default(response)
 }
 
 #[derive(Clone)]

@@ -48,7 +48,7 @@ impl Replica {
     /// Returns the whole response, or nothing.
     pub(crate) fn get(&self, path: &str) -> String {
         let request = send(self.address, "GET", path);
-        request.map(response).unwrap_or_default()
+        request.map_or_default(response)
     }
 }
 

@@ -104,9 +104,7 @@ impl FakeServer {
     /// Returns the replies and pushes that `connection` has received since the last call, in order.
     pub fn received(&mut self, connection: usize) -> Vec<u8> {
         let state = self.connections.get_mut(&connection);
-        state
-            .map(|state| std::mem::take(&mut state.down))
-            .unwrap_or_default()
+        state.map_or_default(|state| std::mem::take(&mut state.down))
     }
 
     /// Closes a connection.

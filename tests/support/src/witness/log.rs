@@ -46,7 +46,7 @@ impl Hold {
             ..
         } = self;
         let [from, until] = [self.from, until].map(|time| time.as_nanos());
-        let fence = self.fence.map(|it| it.to_string()).unwrap_or_default();
+        let fence = self.fence.map_or_default(|it| it.to_string());
         format!("hold\t{id}\t{process}\t{from}\t{until}\t{limit}\t{fence}\t{name}")
     }
 }
