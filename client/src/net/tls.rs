@@ -201,17 +201,16 @@ pub fn tls_provider() -> Option<Arc<CryptoProvider>> {
     (installed.cloned()).or_else(|| built_in_provider().map(Arc::new))
 }
 
-#[allow(unreachable_code, reason = "the first enabled provider wins")]
 #[allow(
     deprecated,
     reason = "`tls` is for programs that use ring, whose own TLS can panic beside aws-lc"
 )]
 fn built_in_provider() -> Option<CryptoProvider> {
-    #[cfg(feature = "tls-aws-lc")]
-    return Some(rustls::crypto::aws_lc_rs::default_provider());
-    #[cfg(feature = "tls")]
-    return Some(rustls::crypto::ring::default_provider());
-    None
+    cfg_select! {
+        feature = "tls-aws-lc" => Some(rustls::crypto::aws_lc_rs::default_provider()),
+        feature = "tls" => Some(rustls::crypto::ring::default_provider()),
+        _ => None,
+    }
 }
 
 /// Opens TLS connections to the servers of one client.

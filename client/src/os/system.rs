@@ -212,12 +212,14 @@ pub fn reset_connection<'s>(socket: impl Into<SockRef<'s>>) {
 /// Returns `WouldBlock` if the socket is not ready for writing. Any other error from the operating
 /// system is returned unchanged.
 pub fn send<'s>(socket: impl Into<SockRef<'s>>, bytes: &[u8]) -> io::Result<usize> {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    const NO_SIGPIPE_FLAG: i32 = rustix::net::SendFlags::NOSIGNAL.bits() as i32;
-    // No flag is needed here: on Apple systems, SIGPIPE is disabled when the socket is created, and
-    // Windows does not have this signal.
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    const NO_SIGPIPE_FLAG: i32 = 0;
+    const NO_SIGPIPE_FLAG: i32 = cfg_select! {
+        any(target_os = "linux", target_os = "android") => {
+            rustix::net::SendFlags::NOSIGNAL.bits() as i32
+        }
+        // No flag is needed here: on Apple systems, SIGPIPE is disabled when the socket is created,
+        // and Windows does not have this signal.
+        _ => 0,
+    };
 
     socket.into().send_with_flags(bytes, NO_SIGPIPE_FLAG)
 }

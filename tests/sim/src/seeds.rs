@@ -70,10 +70,10 @@ pub(crate) fn first_failure(
         Some(seed) => try_seed(seed, test),
         None => seeds.into_iter().find_map(|seed| try_seed(seed, &mut test)),
     };
-    #[cfg(feature = "tokio")]
-    return evidence::judge_together(run);
-    #[cfg(not(feature = "tokio"))]
-    run()
+    cfg_select! {
+        feature = "tokio" => evidence::judge_together(run),
+        _ => run(),
+    }
 }
 
 pub(crate) fn try_seed(seed: u64, test: impl FnOnce(u64)) -> Option<Failure> {

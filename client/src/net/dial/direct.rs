@@ -38,12 +38,9 @@ pub fn has_connected(socket: &Socket) -> io::Result<bool> {
     }
 }
 
-#[cfg(unix)]
 fn is_in_progress(error: &io::Error) -> bool {
-    rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::INPROGRESS)
-}
-
-#[cfg(not(unix))]
-fn is_in_progress(error: &io::Error) -> bool {
-    error.kind() == ErrorKind::WouldBlock
+    cfg_select! {
+        unix => rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::INPROGRESS),
+        _ => error.kind() == ErrorKind::WouldBlock,
+    }
 }
