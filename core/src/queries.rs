@@ -224,10 +224,10 @@ impl QueryReply {
     /// Adds the waiters and the limit to the reply to a [`QueryStep::Read`] of one key.
     #[must_use]
     pub fn with_queue(mut self, queue: &QueueInfo) -> QueryReply {
-        if let QueryReply::Read(locks) = &mut self {
-            if let [Some(lock)] = &mut locks[..] {
-                lock.set_queue(queue);
-            }
+        if let QueryReply::Read(locks) = &mut self
+            && let [Some(lock)] = &mut locks[..]
+        {
+            lock.set_queue(queue);
         }
         self
     }

@@ -115,10 +115,10 @@ impl SharedClient {
     #[cfg_attr(not(unix), allow(unused_variables))]
     fn wait<F: Future>(&self, future: F, has_steps: bool) -> F::Output {
         #[cfg(unix)]
-        if let Some(reader) = &self.reader {
-            if !self.is_forked() {
-                return reader.wait_for(future, has_steps);
-            }
+        if let Some(reader) = &self.reader
+            && !self.is_forked()
+        {
+            return reader.wait_for(future, has_steps);
         }
         parker::wait(future)
     }

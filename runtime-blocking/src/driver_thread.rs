@@ -156,11 +156,11 @@ impl DriverThread {
 
     /// Wakes the thread, so that it polls the driver's future.
     pub(crate) fn wake(&self) {
-        if self.state.swap(NOTIFIED, Ordering::AcqRel) == SLEEPING {
-            if let Some(poller) = &*lock(&self.poller) {
-                // This fails only if the poller is gone, and then the thread has ended.
-                let _ = poller.waker.wake();
-            }
+        if self.state.swap(NOTIFIED, Ordering::AcqRel) == SLEEPING
+            && let Some(poller) = &*lock(&self.poller)
+        {
+            // This fails only if the poller is gone, and then the thread has ended.
+            let _ = poller.waker.wake();
         }
     }
 

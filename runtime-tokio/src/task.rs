@@ -106,10 +106,10 @@ impl Executor for MovableTask {
         let seat = self.seat.clone();
         runtime.spawn(async move {
             unstarted_tasks.fetch_sub(1, Ordering::Relaxed);
-            if let Some(seat) = seat.upgrade() {
-                if let Some(moves) = take_over(&seat) {
-                    drive(seat, moves).await;
-                }
+            if let Some(seat) = seat.upgrade()
+                && let Some(moves) = take_over(&seat)
+            {
+                drive(seat, moves).await;
             }
         });
     }

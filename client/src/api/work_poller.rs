@@ -72,11 +72,11 @@ impl WorkPoller {
             return Poll::Ready(Err(loss));
         }
 
-        if let Some(start) = self.start.as_deref_mut() {
-            if let Start::After(timeout) = start {
-                ready!(timeout.poll(cx));
-                *start = Start::At(lock.handle.now());
-            }
+        if let Some(start) = self.start.as_deref_mut()
+            && let Start::After(timeout) = start
+        {
+            ready!(timeout.poll(cx));
+            *start = Start::At(lock.handle.now());
         }
         let output = ready!(as_work_of(lock, || work(cx)));
         // A pause between two frames of a body has hit no work.

@@ -33,10 +33,11 @@ pub(super) fn apply(settings: &mut Settings, variable: Environment<'_>) {
         settings.get("sslmode"),
         Some("require" | "verify-ca" | "verify-full")
     );
-    if requires_tls && variable("PGSSLROOTCERT").is_none() {
-        if let Some(file) = default_file("root.crt", variable) {
-            settings.fill("ca", file);
-        }
+    if requires_tls
+        && variable("PGSSLROOTCERT").is_none()
+        && let Some(file) = default_file("root.crt", variable)
+    {
+        settings.fill("ca", file);
     }
     if variable("PGSSLNEGOTIATION").as_deref() == Some("direct")
         && settings.get("sslmode") != Some("off")

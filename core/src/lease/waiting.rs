@@ -169,14 +169,13 @@ impl Lease {
     /// request that backs off has had its answer, so it keeps its limit.
     #[cfg(feature = "alloc")]
     pub(crate) fn extend_wait(&mut self, now: Tick, until: Tick) {
-        if let LeasePhase::Waiting(wait) = &mut self.phase {
-            if let TimeLimit::SingleAttempt(end) | TimeLimit::Wait { end, .. } =
+        if let LeasePhase::Waiting(wait) = &mut self.phase
+            && let TimeLimit::SingleAttempt(end) | TimeLimit::Wait { end, .. } =
                 &mut wait.time_limit
-            {
-                if *end <= now && self.state != super::State::Backoff {
-                    *end = until;
-                }
-            }
+            && *end <= now
+            && self.state != super::State::Backoff
+        {
+            *end = until;
         }
     }
 

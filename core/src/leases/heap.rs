@@ -43,10 +43,10 @@ impl DeadlineHeap {
             (true, _) => {
                 self.positions[lease as usize] = NOT_IN_HEAP;
                 // The last entry fills the gap, unless it is the one to remove.
-                if let Some(last) = self.entries.pop() {
-                    if position < self.entries.len() {
-                        self.place(position, last);
-                    }
+                if let Some(last) = self.entries.pop()
+                    && position < self.entries.len()
+                {
+                    self.place(position, last);
                 }
             }
             (false, _) => {}

@@ -289,15 +289,15 @@ fn put_string<'a>(out: &'a mut [u8], bytes: &[u8]) -> Option<&'a mut [u8]> {
 
 #[inline(never)] // With inlining, the constants of this function would slow down the loop over all arguments.
 fn put_number(out: &mut [u8], number: u64) -> Option<&mut [u8]> {
-    if number < 1_000_000 {
-        if let Some(target) = out.first_chunk_mut::<12>() {
-            let (digits, len) = decimal::digits_of_small_number(number as u32);
-            target[..4].copy_from_slice(&[b'$', b'0' + len as u8, b'\r', b'\n']);
-            // The number has at most six digits, so the digits and CR LF fit into one `u64`.
-            let line_end = u64::from(u16::from_le_bytes(*b"\r\n")) << (8 * len);
-            target[4..].copy_from_slice(&(digits | line_end).to_le_bytes());
-            return out.get_mut(6 + len..);
-        }
+    if number < 1_000_000
+        && let Some(target) = out.first_chunk_mut::<12>()
+    {
+        let (digits, len) = decimal::digits_of_small_number(number as u32);
+        target[..4].copy_from_slice(&[b'$', b'0' + len as u8, b'\r', b'\n']);
+        // The number has at most six digits, so the digits and CR LF fit into one `u64`.
+        let line_end = u64::from(u16::from_le_bytes(*b"\r\n")) << (8 * len);
+        target[4..].copy_from_slice(&(digits | line_end).to_le_bytes());
+        return out.get_mut(6 + len..);
     }
     put_long_number(out, number)
 }

@@ -58,18 +58,17 @@ impl Login {
         let mut config = host.config.clone();
         let file = url.setting("passfile");
         let uses_file = config.get_password().is_none();
-        if uses_file {
-            if let Some(password) = password_file::password(file, host)? {
-                config.password(password);
-            }
+        if uses_file && let Some(password) = password_file::password(file, host)? {
+            config.password(password);
         }
         let login = Login::dial(&config, url, host, listener, if_no_reply).await;
         login.map_err(|mut error| {
-            if uses_file && error.fault == StoreFault::Denied {
-                if let Some(about_file) = password_file::explain(file, host) {
-                    let advice = error.advice.take().unwrap_or_default();
-                    error.advice = Some(format!("{about_file}; {advice}"));
-                }
+            if uses_file
+                && error.fault == StoreFault::Denied
+                && let Some(about_file) = password_file::explain(file, host)
+            {
+                let advice = error.advice.take().unwrap_or_default();
+                error.advice = Some(format!("{about_file}; {advice}"));
             }
             error
         })

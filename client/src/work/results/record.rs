@@ -202,10 +202,10 @@ impl Terms {
     /// the clock of this host is behind.
     pub(crate) fn is_met_by(&self, record: &Record) -> bool {
         #[cfg(feature = "calendar")]
-        if let (Some(span), Some(run)) = (&self.span, stored_times(&record.run)) {
-            if span.is_met_by_foreign(&run) {
-                return true;
-            }
+        if let (Some(span), Some(run)) = (&self.span, stored_times(&record.run))
+            && span.is_met_by_foreign(&run)
+        {
+            return true;
         }
         let start = UNIX_EPOCH + Duration::from_millis(self.period_start_ms);
         record.run.at.is_none() || record.run.period_start.unwrap_or(UNIX_EPOCH) >= start

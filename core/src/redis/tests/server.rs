@@ -276,10 +276,10 @@ impl Server {
             .collect();
         self.log.push((now, line.join(" ")));
         let words: Vec<&str> = line.iter().map(String::as_str).collect();
-        if words[0] != "HELLO" {
-            if let Some(error) = self.command_error {
-                return error_reply(error);
-            }
+        if words[0] != "HELLO"
+            && let Some(error) = self.command_error
+        {
+            return error_reply(error);
         }
         if words[0] == "HELLO" {
             // `HELLO` starts a new connection, so reset the state of the previous one.

@@ -474,15 +474,15 @@ impl World {
     /// that are due.
     pub(super) fn drive(&mut self) {
         self.run_server();
-        if let Some((tick, succeeds)) = self.connect_attempt {
-            if tick <= self.now {
-                self.connect_attempt = None;
-                if succeeds {
-                    self.connection = Some(Connection::default());
-                    self.client.handle_connected(self.now);
-                } else {
-                    self.client.handle_connect_failed(self.now, "");
-                }
+        if let Some((tick, succeeds)) = self.connect_attempt
+            && tick <= self.now
+        {
+            self.connect_attempt = None;
+            if succeeds {
+                self.connection = Some(Connection::default());
+                self.client.handle_connected(self.now);
+            } else {
+                self.client.handle_connect_failed(self.now, "");
             }
         }
         while let Some(connection) = &mut self.connection {
