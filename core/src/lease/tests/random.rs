@@ -87,12 +87,12 @@ impl LeaseUnderTest {
         let maybe_executed = arg & 4 == 0;
         match (kind % 12, op.kind) {
             (0..=3, OpKind::Read { .. }) => Outcome::StillHeld,
-            (7..=11, OpKind::RotateToken { .. }) if arg % 2 == 0 => Outcome::Unanswered {
+            (7..=11, OpKind::RotateToken { .. }) if arg.is_multiple_of(2) => Outcome::Unanswered {
                 failure,
                 maybe_executed: true,
             },
             (0..=5, OpKind::Release) => Outcome::Released {
-                was_held: arg % 2 == 0,
+                was_held: arg.is_multiple_of(2),
             },
             (0..=3, _) => Outcome::Granted {
                 sent_at: self.now - MS * [0, 1, 300, 600, 700, 2_000][(arg % 6) as usize],
@@ -104,7 +104,7 @@ impl LeaseUnderTest {
                     _ => None,
                 },
                 remaining: [None, Some(MS * 3), Some(Duration::ZERO)][(arg / 8 % 3) as usize],
-                will_notify: arg % 2 == 0,
+                will_notify: arg.is_multiple_of(2),
             },
             (7, _) => Outcome::Gone,
             (8 | 9, _) => Outcome::Failed {
@@ -124,22 +124,22 @@ impl LeaseUnderTest {
         match kind % 34 {
             0 | 1 => lease.start_attempts(now),
             2 => lease.pause_attempts(now),
-            3 if arg % 3 == 0 => {
+            3 if arg.is_multiple_of(3) => {
                 self.allows_only_cleanup = true;
                 lease.release(now);
                 assert!(!lease.is_held_at(now));
             }
-            4 if arg % 4 == 0 => {
+            4 if arg.is_multiple_of(4) => {
                 self.allows_only_cleanup |= lease.state().is_held();
                 lease.abandon(now);
                 assert!(!lease.is_held_at(now));
             }
-            5 if arg % 5 == 0 => {
+            5 if arg.is_multiple_of(5) => {
                 lease.drop_guard(now);
                 (self.guard_dropped, self.allows_only_cleanup) = (true, true);
                 assert!(!lease.is_held_at(now));
             }
-            6 if arg % 6 == 0 => {
+            6 if arg.is_multiple_of(6) => {
                 lease.close(now);
                 self.allows_only_cleanup = true;
             }
@@ -168,7 +168,7 @@ impl LeaseUnderTest {
                 }
             }
             32 => lease.handle_key_changed(now),
-            33 if arg % 8 == 0 => {
+            33 if arg.is_multiple_of(8) => {
                 lease.handle_key_loss(
                     [KeyLoss::Gone, KeyLoss::Replaced][(arg / 8 % 2) as usize],
                     now,
@@ -302,9 +302,12 @@ fn random_runs_cover_every_state_transition() {
             Wait::Forever,
             Wait::For(MS * 3),
         ][(rng.next_u64() % 4) as usize];
-        let (renew, max_hold) = (rng.next_u64() % 5 > 0, rng.next_u64() % 4 == 0);
+        let (renew, max_hold) = (
+            !rng.next_u64().is_multiple_of(5),
+            rng.next_u64().is_multiple_of(4),
+        );
         let mut tested = LeaseUnderTest::new(wait, renew, max_hold, seed % 3 > 0, seed);
-        if rng.next_u64() % 8 > 0 {
+        if !rng.next_u64().is_multiple_of(8) {
             tested.lease.start_attempts(tested.now);
         }
         for _ in 0..rng.next_u64() % 80 {

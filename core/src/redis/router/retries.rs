@@ -83,7 +83,7 @@ impl Retries {
         let needs_pause = *redirect == Redirect::Later || count > REDIRECTS_WITHOUT_PAUSE;
         // An `ASK` is followed at once or not at all (rule S21), so only some are given up for a
         // pause.
-        if needs_pause && (target.is_none() || count % 4 == 0) {
+        if needs_pause && (target.is_none() || count.is_multiple_of(4)) {
             let pause = (PAUSES[0] * (1 << count.min(8))).min(PAUSES[1]);
             retry.resumes_at = now + pause;
             retry.target = None;

@@ -511,7 +511,7 @@ impl World {
         self.client.handle_timeout(self.now);
         if self.driver_mode == DriverMode::DelayedOutput
             && !self.is_output_delayed
-            && self.rng.next_u64() % 4 == 0
+            && self.rng.next_u64().is_multiple_of(4)
         {
             self.is_output_delayed = true;
             return;
