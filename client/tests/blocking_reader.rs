@@ -449,7 +449,7 @@ impl Runtime for ManualRuntime {
     /// Each secret consists of the time at which it was created, and a serial number.
     fn entropy(&self, bytes: &mut [u8]) -> io::Result<()> {
         static SERIAL: AtomicU64 = AtomicU64::new(0);
-        for secret in bytes.chunks_exact_mut(16) {
+        for secret in bytes.as_chunks_mut::<16>().0 {
             secret[..8].copy_from_slice(&self.now.load(Ordering::SeqCst).to_be_bytes());
             secret[8..].copy_from_slice(&SERIAL.fetch_add(1, Ordering::SeqCst).to_be_bytes());
         }

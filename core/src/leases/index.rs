@@ -133,12 +133,12 @@ impl KeyIndex {
             (product >> 64) as u64 ^ product as u64
         };
         let mut hash = start ^ key.len() as u64;
-        let mut words = key.chunks_exact(8);
-        for word in &mut words {
-            hash = mix(hash, word.try_into().unwrap_or_default());
+        let (words, rest) = key.as_chunks();
+        for word in words {
+            hash = mix(hash, *word);
         }
         let mut last_word = [0; 8];
-        last_word[..words.remainder().len()].copy_from_slice(words.remainder());
+        last_word[..rest.len()].copy_from_slice(rest);
         mix(mix(hash, last_word), [0; 8]) as u32
     }
 }

@@ -221,7 +221,7 @@ pub struct ParsedToken<'a> {
 #[cfg_attr(not(target_os = "none"), inline(always))]
 fn hex(secret: &[u8; 16]) -> [u8; SECRET_DIGITS] {
     let mut digits = [0; SECRET_DIGITS];
-    for (pair, byte) in digits.chunks_exact_mut(2).zip(secret) {
+    for (pair, byte) in digits.as_chunks_mut::<2>().0.iter_mut().zip(secret) {
         let byte = u16::from(*byte);
         // Computes the two hexadecimal digits of `byte` at once. Each digit uses one byte of the
         // result.

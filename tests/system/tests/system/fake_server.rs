@@ -88,8 +88,8 @@ impl Reply {
             return self;
         };
         let simulated_fields = [&b"server"[..], b"proto", b"mode"];
-        let pairs = fields.chunks_exact(2).filter(
-            |pair| matches!(&pair[0], Reply::Bulk(name) if simulated_fields.contains(&name.as_slice())),
+        let pairs = fields.as_chunks().0.iter().filter(
+            |[name, _]| matches!(name, Reply::Bulk(name) if simulated_fields.contains(&name.as_slice())),
         );
         Reply::Aggregate(kind, pairs.flatten().cloned().collect())
     }

@@ -164,8 +164,10 @@ fn pairs(reply: Reply) -> BTreeMap<String, String> {
         Reply::Bulk(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         other => panic!("no text: {other:?}"),
     };
-    let pairs = words.chunks_exact(2);
-    pairs.map(|pair| (text(&pair[0]), text(&pair[1]))).collect()
+    let pairs = words.as_chunks().0.iter();
+    pairs
+        .map(|[name, value]| (text(name), text(value)))
+        .collect()
 }
 
 /// Parses the reply to `INFO`.
