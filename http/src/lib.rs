@@ -81,6 +81,10 @@
 //! cancelled. [`keep_for`](tenure_client::Held::keep_for) keeps the lock for a thread.
 
 #![forbid(unsafe_code)]
+#![expect(
+    clippy::result_large_err,
+    reason = "a `Rejection` is smaller than the futures that return it"
+)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod acquire;

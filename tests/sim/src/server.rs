@@ -582,10 +582,7 @@ mod tests {
                 if let Some(read) = parse_fast(bytes) {
                     assert_eq!(Some(read), Server::parse_any(bytes));
                 }
-                for (at, other) in [b'*', b'$', b'0', b'9', b'\r', b'\n']
-                    .into_iter()
-                    .enumerate()
-                {
+                for (at, other) in b"*$09\r\n".iter().copied().enumerate() {
                     let mut bytes = bytes.to_vec();
                     let place = (end * 7 + at) % command.len();
                     if let Some(byte) = bytes.get_mut(place) {
