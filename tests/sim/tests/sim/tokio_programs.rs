@@ -1,6 +1,6 @@
 //! Tests of `TokioSim`, in paused time and under turmoil.
 
-#[allow(dead_code, reason = "its `main` is not called")]
+#[expect(dead_code, reason = "its `main` is not called")]
 #[path = "../../examples/forgotten_fence.rs"]
 mod forgotten_fence;
 

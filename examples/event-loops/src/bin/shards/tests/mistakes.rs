@@ -68,7 +68,6 @@ fn copy_differs_from_the_worker_only_in_its_marked_lines() {
 }
 
 #[rustfmt::skip]
-#[allow(clippy::too_many_lines)]
 /// Works until `app` must stop. `me` is the label of the driver.
 pub(crate) fn work<H: Host>(
     mut driver: Driver<H>,
