@@ -18,6 +18,9 @@ pub(crate) const ALL: &str = "--workspace --all-features";
 /// dependency.
 pub(crate) const OPTIMIZED: &str = r#"--config build.rustc-workspace-wrapper="xtask/optimize""#;
 
+/// Makes Cargo fail if it, the compiler, clippy or rustdoc warns about one of our packages.
+pub(crate) const NO_WARNINGS: (&str, &str) = ("CARGO_BUILD_WARNINGS", "deny");
+
 /// Returns the filter with which nextest selects the packages of [`QUICK`] from any build.
 pub(crate) fn quick_packages() -> String {
     let names = QUICK
