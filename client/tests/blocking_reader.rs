@@ -1,6 +1,7 @@
 //! Tests of callers that read replies on their own threads, and of forked processes. Each test
 //! controls the clock and the connection of the client.
 
+use std::assert_matches;
 use std::collections::{HashSet, VecDeque};
 use std::future::{Future, ready};
 use std::io;
@@ -43,7 +44,7 @@ fn caller_with_the_read_permit_receives_its_reply() {
         "the caller has its reply"
     );
     let result = poll(&mut acquiring);
-    assert!(matches!(result, Poll::Ready(Ok(_))), "{result:?}");
+    assert_matches!(result, Poll::Ready(Ok(_)));
     // The permit is available again.
     client.acquire_read_permit();
 }
@@ -176,7 +177,7 @@ fn rule_s17_reading_caller_wakes_no_task_while_the_client_mutex_is_locked() {
     client.deliver(GRANTED_REPLY);
     client.read_available_data(permit);
     assert!(client_probe.client_was_available.load(Ordering::SeqCst));
-    assert!(matches!(poll(&mut acquiring), Poll::Ready(Ok(_))));
+    assert_matches!(poll(&mut acquiring), Poll::Ready(Ok(_)));
 }
 
 #[test]
@@ -206,7 +207,7 @@ fn fork_and_check(has_pending_request: bool) {
             let check = AssertUnwindSafe(|| {
                 let sent_before = client.sent();
                 let result = poll(&mut acquiring);
-                assert!(matches!(result, Poll::Ready(Err(Error::Forked { .. }))));
+                assert_matches!(result, Poll::Ready(Err(Error::Forked { .. })));
                 assert_eq!(client.sent(), sent_before);
                 check_forked_process(parent_id, client, locks);
             });
@@ -225,7 +226,7 @@ fn check_forked_process(parent_id: u32, mut client: TestClient, (lock, second_lo
     assert!(!lock.is_held());
     assert_eq!(lock.check(), Err(forked_error.clone()));
     let result = poll(&mut pin!(client.acquire("c")));
-    assert!(matches!(result, Poll::Ready(Err(error)) if error == forked_error.clone()));
+    assert_matches!(result, Poll::Ready(Err(error)) if error == forked_error.clone());
     let renew_result = poll(&mut pin!(lock.renew_now()));
     assert_eq!(renew_result, Poll::Ready(Err(forked_error.clone())));
     assert_eq!(

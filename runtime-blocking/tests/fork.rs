@@ -5,6 +5,7 @@
 
 mod peer;
 
+use std::assert_matches;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
@@ -50,7 +51,7 @@ fn check_forked_process(parent: u32, locks: &BlockingLocks, lock: BlockingLock) 
     // The futures of the same client return the same error.
     let acquiring = pin!(locks.clone().into_async().acquire("b"));
     let answer = acquiring.poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(answer, Poll::Ready(Err(error)) if error == forked));
+    assert_matches!(answer, Poll::Ready(Err(error)) if error == forked);
     drop(lock);
     locks.close();
 }

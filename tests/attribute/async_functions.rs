@@ -1,5 +1,6 @@
 //! Tests of `#[locked]` on `async` functions and methods.
 
+use std::assert_matches;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -44,7 +45,7 @@ async fn function_returns_an_error_if_the_lock_is_taken() {
     let locks = tenure::memory();
     let _taken = locks.acquire("order:42").await.unwrap();
     let paid = pay(&locks, 42).await;
-    assert!(matches!(paid, Err(Error::Taken { .. })), "{paid:?}");
+    assert_matches!(paid, Err(Error::Taken { .. }));
 }
 
 #[tokio::test]

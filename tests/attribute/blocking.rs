@@ -1,5 +1,7 @@
 //! Tests of `#[locked]` on functions that are not `async`.
 
+use std::assert_matches;
+
 use tenure::blocking::BlockingLocks;
 use tenure::{Error, locked};
 
@@ -31,7 +33,7 @@ fn methods_run_under_the_lock() {
 
     let _taken = ledger.locks.acquire("ledger:alice").unwrap();
     let error = ledger.add("alice", "1").unwrap_err().downcast().unwrap();
-    assert!(matches!(*error, Error::Taken { .. }), "{error:?}");
+    assert_matches!(*error, Error::Taken { .. });
     assert_eq!(ledger.entries, [42]);
 }
 
@@ -67,7 +69,7 @@ fn lost_with_busy(locks: &BlockingLocks) -> &'static str {
 fn lost_lock_is_reported_unless_the_body_returned_an_error() {
     let locks = tenure::blocking::memory();
     let error = lost(&locks, false).unwrap_err();
-    assert!(matches!(error, Error::FinishedAfterLoss(_)), "{error:?}");
+    assert_matches!(error, Error::FinishedAfterLoss(_));
     assert_eq!(lost(&locks, true), Err(Error::QueueFull));
     assert_eq!(lost_with_busy(&locks), "finished");
 }

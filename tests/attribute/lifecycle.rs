@@ -1,6 +1,7 @@
 //! Tests of what `#[locked]` does around the body: refusals, losses, cancellation, and the order in
 //! which values are dropped.
 
+use std::assert_matches;
 use std::fmt;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
@@ -44,7 +45,7 @@ async fn endless(locks: &Locks) -> Result<(), Error> {
 async fn maximum_hold_time_cancels_the_function_body() {
     let start = Instant::now();
     let error = endless(&tenure::memory()).await.unwrap_err();
-    assert!(matches!(error, Error::Lost(_)), "{error:?}");
+    assert_matches!(error, Error::Lost(_));
     assert!(start.elapsed() <= Duration::from_secs(3));
 }
 
@@ -58,7 +59,7 @@ async fn function_gets_all_of_its_time_limit_even_during_a_drain() {
     let (locks, start) = (tenure::memory(), Instant::now());
     drop(locks.drain(Duration::MAX));
     let error = limited(&locks).await.unwrap_err();
-    assert!(matches!(error, Error::Lost(lost) if lost.cause == tenure::Cause::TimeLimit));
+    assert_matches!(error, Error::Lost(lost) if lost.cause == tenure::Cause::TimeLimit);
     assert_eq!(start.elapsed().as_secs(), 10);
 }
 
@@ -189,7 +190,7 @@ async fn parameters_are_dropped_before_the_lock_is_released() {
     assert_eq!(log.take(), "row:{tx.id}, dropped, dropped, released");
 
     let error = write(&locks, tx(), tx(), End::Loss).await.unwrap_err();
-    assert!(matches!(error, Error::Lost(_)), "{error:?}");
+    assert_matches!(error, Error::Lost(_));
     assert_eq!(log.take(), "row:{tx.id}, lost, dropped, dropped");
 
     let limit = Duration::from_mins(1);

@@ -1,5 +1,6 @@
 //! The attribute `#[once]`.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -115,7 +116,7 @@ fn blocking_event(locks: &BlockingLocks, id: &str) -> anyhow::Result<()> {
 
 #[track_caller]
 fn assert_is_empty(error: &Error, placeholder: &str) {
-    assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+    assert_matches!(error, Error::Misconfigured(_));
     let problem = format!("the value of `{placeholder}` is empty");
     assert!(error.to_string().contains(&problem), "{error}");
 }

@@ -1,5 +1,6 @@
 //! Tests of all subcommands on a system that refuses threads or sockets.
 
+use std::assert_matches;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use tenure_support::refuser::{Answer, Protocol, Refuser};
@@ -167,7 +168,7 @@ fn status_is_71_if_the_system_refuses_the_sockets_that_a_client_waits_on() {
         shell.args(["-c", &script, env!("CARGO_BIN_EXE_tenure")]);
         let (status, _, err) = output_of(shell.env("TENURE_STORE", server.url()));
         println!("{limit}: {status} {err}");
-        assert!(matches!(status, 69 | 71));
+        assert_matches!(status, 69 | 71);
         status
     }));
     assert!(statuses.contains(&71));

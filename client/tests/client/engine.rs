@@ -1,6 +1,7 @@
 //! Tests of the `Engine` trait: which thread executes the commands of a store, in which order, and
 //! what each store error means.
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
@@ -312,7 +313,7 @@ async fn slow_store_does_not_block_async_tasks() -> Result<(), Error> {
         .wait(Duration::from_millis(50))
         .acquire()
         .await;
-    assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
+    assert_matches!(refused, Err(Error::Unavailable(_)));
     assert!(!waiting.is_finished());
     store.set_blocked(false);
     let lock = waiting.await.unwrap()?;
@@ -444,7 +445,7 @@ async fn rule_s5_request_replaces_its_own_token_after_an_unconfirmed_commit() ->
     // releases the lock.
     store.fail_next(StoreFault::Io, true);
     let refused = locks.try_acquire("b").await;
-    assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
+    assert_matches!(refused, Err(Error::Unavailable(_)));
     store
         .wait_until(|state| state.token_by_key.is_empty())
         .await;
@@ -464,7 +465,7 @@ async fn short_wait_names_the_error_that_closed_the_store() -> Result<(), Error>
     let request = locks.lock("b").wait(Duration::from_millis(20));
     let error = request.acquire().await.unwrap_err();
     store.set_blocked(false);
-    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert_matches!(error, Error::Unavailable(_));
     assert!(error.to_string().contains("on purpose"), "{error}");
     Ok(())
 }
@@ -476,7 +477,7 @@ async fn failed_store_is_reopened_without_losing_locks() -> Result<(), Error> {
     let lock = locks.acquire("a").await?;
     store.fail_next(StoreFault::Io, false);
     let failed = lock.held().renew_now().await;
-    assert!(matches!(failed, Err(Error::Unavailable(_))), "{failed:?}");
+    assert_matches!(failed, Err(Error::Unavailable(_)));
     store.wait_until(|state| state.open_count == 2).await;
     // The driver renews the lock at once, without a call from the test.
     store
@@ -502,8 +503,8 @@ async fn rule_s10_permanent_error_ends_the_wait_and_states_the_cause() -> Result
         store.fail_next(fault, false);
         let error = locks.acquire("a").await.unwrap_err();
         match is_denied {
-            true => assert!(matches!(error, Error::Denied(_)), "{error}"),
-            false => assert!(matches!(error, Error::Misconfigured(_)), "{error}"),
+            true => assert_matches!(error, Error::Denied(_)),
+            false => assert_matches!(error, Error::Misconfigured(_)),
         }
         assert!(error.to_string().contains("on purpose"), "{error}");
         assert!(!error.is_retryable());
@@ -547,10 +548,7 @@ async fn replicas_option_is_refused_by_stores_without_replicas() -> Result<(), E
     let locks = TestStore::default().connect().await?;
     let options = LockOptions::new().replicas(1, Duration::from_millis(100));
     let refused = locks.lock("a").options(options).acquire().await;
-    assert!(
-        matches!(refused, Err(Error::Misconfigured(_))),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(Error::Misconfigured(_)));
     Ok(())
 }
 

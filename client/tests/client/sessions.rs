@@ -3,6 +3,7 @@
 
 mod server;
 
+use std::assert_matches;
 use std::iter;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -320,7 +321,7 @@ fn silent_session_delays_the_others_by_an_eighth_of_their_lease() {
     let ops: Vec<_> = std::iter::from_fn(|| leases.poll_op(now)).collect();
     let commands: Vec<_> = ops.iter().map(|op| leases.command(op).unwrap()).collect();
     let replies = process.engine.execute(&commands, process.timeout);
-    assert!(matches!(replies[..], [Err(_), Err(_)]));
+    assert_matches!(replies[..], [Err(_), Err(_)]);
     assert_eq!(process.now(), now + LEASE / 8);
 }
 
@@ -678,15 +679,13 @@ fn release_and_attempt_for_one_name_get_their_own_replies() {
         LEASE,
     );
     let replies = Vec::from_iter(replies.into_iter().map(|reply| reply.map(reply_of)));
-    assert!(matches!(replies[1], Ok(Reply::Refused(_))), "{replies:?}");
-    assert!(
-        matches!(replies[2], Ok(Reply::Released { was_held: true, .. })),
+    assert_matches!(replies[1], Ok(Reply::Refused(_)), "{replies:?}");
+    assert_matches!(
+        replies[2],
+        Ok(Reply::Released { was_held: true, .. }),
         "{replies:?}"
     );
-    assert!(
-        matches!(replies[3], Ok(Reply::Granted { .. })),
-        "{replies:?}"
-    );
+    assert_matches!(replies[3], Ok(Reply::Granted { .. }), "{replies:?}");
 }
 
 /// Several processes lock and release a few names, while statements fail, sessions end, and one

@@ -1,6 +1,7 @@
 //! Tests that the built-in observers write the metrics and spans that the module `telemetry`
 //! documents.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::io::{ErrorKind, Write as _};
@@ -28,10 +29,10 @@ async fn record_every_metric(config: &Config) {
     let locks = tenure_tokio::memory_config(config).unwrap();
     let request = |name: &str| locks.lock(name).metric_name("order:{id}");
     let held = request("order:1").acquire().await.unwrap();
-    assert!(matches!(
+    assert_matches!(
         request("order:1").try_acquire().await,
         Err(Error::Taken { .. })
-    ));
+    );
     let wait = Duration::from_millis(10);
     request("order:1").wait(wait).acquire().await.unwrap_err();
     let too_short = Duration::from_millis(1);

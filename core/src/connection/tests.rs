@@ -1,6 +1,7 @@
 //! Tests of `Connection`. They cover every path through the handshake, and a disconnect after each
 //! byte of a request.
 
+use core::assert_matches;
 use core::time::Duration;
 use std::format;
 use std::string::String;
@@ -265,7 +266,7 @@ fn ready_connection() -> Connection<u32> {
     connection.open();
     send_all(&mut connection);
     feed(&mut connection, HELLO_REPLY.as_bytes());
-    assert!(matches!(connection.poll(), Ok(Some(Incoming::Ready(_)))));
+    assert_matches!(connection.poll(), Ok(Some(Incoming::Ready(_))));
     connection
 }
 
@@ -320,11 +321,11 @@ fn push_message_is_not_mistaken_for_a_reply() {
         &mut connection,
         b">2\r\n+invalidate\r\n*1\r\n+k\r\n+PONG\r\n",
     );
-    assert!(matches!(connection.poll(), Ok(Some(Incoming::Push(_)))));
-    assert!(matches!(
+    assert_matches!(connection.poll(), Ok(Some(Incoming::Push(_))));
+    assert_matches!(
         connection.poll(),
         Ok(Some(Incoming::Response(Response { tag: 1, .. })))
-    ));
+    );
 }
 
 #[test]
@@ -452,7 +453,7 @@ fn receive_buffer_stays_small_when_every_read_ends_inside_a_reply() {
     send_all(&mut connection);
     feed(&mut connection, b"+PO");
     for tag in 1..10_000 {
-        assert!(matches!(connection.poll(), Ok(None)));
+        assert_matches!(connection.poll(), Ok(None));
         submit(&mut connection, tag, TIMEOUT);
         send_all(&mut connection);
         feed(&mut connection, b"NG\r\n+PO");
@@ -476,12 +477,12 @@ fn bytes_that_arrive_after_the_connection_ended_are_ignored() {
     connection.end(|_| ());
     // Simulate bytes that the transport read before the connection ended, but delivers only now.
     feed(&mut connection, b"+PONG\r\n");
-    assert!(matches!(connection.poll(), Ok(None)));
+    assert_matches!(connection.poll(), Ok(None));
     // The next connection must not mistake the late `PONG` for the reply to its handshake.
     connection.open();
     send_all(&mut connection);
     feed(&mut connection, HELLO_REPLY.as_bytes());
-    assert!(matches!(connection.poll(), Ok(Some(Incoming::Ready(_)))));
+    assert_matches!(connection.poll(), Ok(Some(Incoming::Ready(_))));
 }
 
 proptest! {

@@ -3,6 +3,7 @@
 mod max_waiters;
 mod reports;
 
+use core::assert_matches;
 use core::time::Duration;
 use std::vec::Vec;
 
@@ -181,9 +182,7 @@ fn request_after_close_fails_at_once() {
     leases.close(START);
     let id = acquire(&mut leases, START, b"a", Wait::Forever);
     let events = take_events(&mut leases);
-    assert!(
-        matches!(&events[..], [LockEvent { id: failed_id, kind: EventKind::Failed(error_report) }] if *failed_id == id && error_report.failure == Failure::Closed)
-    );
+    assert_matches!(&events[..], [LockEvent { id: failed_id, kind: EventKind::Failed(error_report) }] if *failed_id == id && error_report.failure == Failure::Closed);
     assert!(leases.is_empty() && leases.poll_op(START).is_none());
 }
 
@@ -292,7 +291,7 @@ fn pending_operations_and_events_are_due_immediately() {
     assert_eq!(leases.deadline(), Deadline::Now);
     // Nothing is pending.
     take_events(&mut leases);
-    assert!(matches!(leases.deadline(), Deadline::At(..)));
+    assert_matches!(leases.deadline(), Deadline::At(..));
     assert_eq!(leases.deadline(), leases.timer());
 }
 
@@ -567,7 +566,7 @@ fn rule_s10_companion_whose_wait_ends_during_its_attempt_times_out() {
     assert_eq!(take_ops(&mut leases, START).len(), 2);
     leases.handle_timeout(START + MS);
     let end = core::iter::from_fn(|| leases.poll_event()).find(|event| event.id == ids[2]);
-    assert!(matches!(end.unwrap().kind, EventKind::TimedOut(_)));
+    assert_matches!(end.unwrap().kind, EventKind::TimedOut(_));
 }
 
 /// Passes a lock on for 2 s, with a round trip of 1 ms, after a rival has had it. Each request

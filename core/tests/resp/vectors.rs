@@ -1,6 +1,8 @@
 //! Tests of the RESP parser and encoder with fixed examples: replies of real servers, limits,
 //! errors and debug output.
 
+use std::assert_matches;
+
 use tenure_core::resp::{
     Arg, BufferTooSmall, Items, Limits, MAX_DEPTH, ProtocolError, Scanner, Value, encode,
     encoded_len, read,
@@ -59,7 +61,7 @@ fn doubles_are_read() {
     assert_eq!(parse(b",3.5\r\n"), Value::Double(3.5));
     assert_eq!(parse(b",inf\r\n"), Value::Double(f64::INFINITY));
     assert_eq!(parse(b",-1e5\r\n"), Value::Double(-1e5));
-    assert!(matches!(parse(b",nan\r\n"), Value::Double(number) if number.is_nan()));
+    assert_matches!(parse(b",nan\r\n"), Value::Double(number) if number.is_nan());
 }
 
 #[test]
@@ -103,7 +105,7 @@ fn hello_reply_needs_a_depth_limit_of_four() {
         found.map(|(_, value)| value).unwrap()
     };
     let reply = parse(hello);
-    assert!(matches!(reply, Value::Map(items) if items.len() == 14));
+    assert_matches!(reply, Value::Map(items) if items.len() == 14);
     assert_eq!(field(reply, b"proto"), Value::Int(3));
     assert_eq!(field(reply, b"version"), Value::Bulk(b"8.6.3"));
     let modules = field(reply, b"modules").as_items().unwrap();
@@ -145,7 +147,7 @@ fn push_messages_are_read_between_replies_and_inside_one() {
     // If `SUBSCRIBE` is sent in a transaction, the reply to `EXEC` contains the push message of the
     // subscription.
     let exec = parse_items(b"*2\r\n>3\r\n$9\r\nsubscribe\r\n$1\r\nx\r\n:1\r\n_\r\n");
-    assert!(matches!(exec.get(0), Some(Value::Push(push)) if push.len() == 3));
+    assert_matches!(exec.get(0), Some(Value::Push(push)) if push.len() == 3);
     assert_eq!(exec.get(1), Some(Value::Null));
 }
 
@@ -165,7 +167,7 @@ fn remaining_resp_types_are_read() {
         }
     );
     assert_eq!(parse(b"=4\r\nabc:\r\n").as_bytes(), Some(b"".as_slice()));
-    assert!(matches!(parse(b"~2\r\n+a\r\n+b\r\n"), Value::Set(items) if items.len() == 2));
+    assert_matches!(parse(b"~2\r\n+a\r\n+b\r\n"), Value::Set(items) if items.len() == 2);
     assert_eq!(parse(b":-9223372036854775808\r\n").as_int(), Some(i64::MIN));
     assert_eq!(parse(b"+\r\n"), Value::Simple(b""));
     assert_eq!(parse(b"*0\r\n"), parse(b"*0\r\n"));
@@ -258,13 +260,13 @@ fn nesting_above_the_depth_limit_is_refused() {
                 },
             )
         };
-        assert!(matches!(scan_with_limit(8, 8), Ok(Some(_))), "{kind:?}");
+        assert_matches!(scan_with_limit(8, 8), Ok(Some(_)), "{kind:?}");
         assert_eq!(
             scan_with_limit(9, 8),
             Err(ProtocolError::TooDeep { limit: 8 }),
             "{kind:?}"
         );
-        assert!(matches!(scan_with_limit(32, 255), Ok(Some(_))), "{kind:?}");
+        assert_matches!(scan_with_limit(32, 255), Ok(Some(_)), "{kind:?}");
         assert_eq!(
             scan_with_limit(33, 255),
             Err(ProtocolError::TooDeep { limit: MAX_DEPTH }),
@@ -311,25 +313,16 @@ fn element_limit_applies_to_the_whole_frame() {
         ..Limits::DEFAULT
     };
     let too_many = Err(ProtocolError::TooManyElements { limit: 4 });
-    assert!(matches!(
-        scan(b"*4\r\n:1\r\n:2\r\n:3\r\n:4\r\n", limits),
-        Ok(Some(_))
-    ));
+    assert_matches!(scan(b"*4\r\n:1\r\n:2\r\n:3\r\n:4\r\n", limits), Ok(Some(_)));
     assert_eq!(scan(b"*5\r\n", limits), too_many);
-    assert!(matches!(
-        scan(b"%2\r\n:1\r\n:2\r\n:3\r\n:4\r\n", limits),
-        Ok(Some(_))
-    ));
+    assert_matches!(scan(b"%2\r\n:1\r\n:2\r\n:3\r\n:4\r\n", limits), Ok(Some(_)));
     assert_eq!(scan(b"%3\r\n", limits), too_many);
     assert_eq!(scan(b"*1\r\n*4\r\n", limits), too_many);
     assert_eq!(scan(b"|1\r\n:1\r\n:2\r\n*3\r\n", limits), too_many);
     // The scanner counts the elements of each frame separately.
     let mut scanner = Scanner::new(limits);
     for _ in 0..3 {
-        assert!(matches!(
-            scanner.scan(b"*3\r\n:1\r\n:2\r\n:3\r\n"),
-            Ok(Some(_))
-        ));
+        assert_matches!(scanner.scan(b"*3\r\n:1\r\n:2\r\n:3\r\n"), Ok(Some(_)));
     }
 }
 
@@ -539,9 +532,7 @@ fn a_command_larger_than_any_memory_is_an_error() {
     let huge = vec![0_u8; 1 << 20];
     let parts = vec![huge.as_slice(); 1 << 20];
     let args = vec![Arg::Parts(&parts); 4];
-    assert!(
-        matches!(encode(&args, &mut [0; 64]), Err(BufferTooSmall { needed }) if needed > 1 << 40)
-    );
+    assert_matches!(encode(&args, &mut [0; 64]), Err(BufferTooSmall { needed }) if needed > 1 << 40);
 }
 
 // Bytes that the scanner has not checked.

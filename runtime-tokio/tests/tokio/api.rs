@@ -1,6 +1,7 @@
 //! Tests of the public API on the store in memory, with paused time. Other tests cover the
 //! behaviour of servers.
 
+use std::assert_matches;
 use std::future::{Future, poll_fn};
 use std::mem::DropGuard;
 use std::pin::pin;
@@ -130,7 +131,7 @@ async fn run_cancels_the_work_when_the_lock_is_lost() {
     let Err(RunError::Interrupted(lost)) = result else {
         panic!("{result:?}")
     };
-    assert!(matches!(lost.cause, Cause::Expired { .. }));
+    assert_matches!(lost.cause, Cause::Expired { .. });
     assert_eq!(dropped.load(Ordering::Relaxed), 1);
     assert!(
         locks.try_acquire("a").await.succeeded(),
@@ -191,7 +192,7 @@ async fn maximum_hold_time_ends_the_lock_with_its_own_cause() {
         "the lock was held for too long"
     );
     assert!(begin.elapsed() >= 45 * SECOND, "the lock ended too early");
-    assert!(matches!(lock.release().await, Err(ReleaseError::Lost(_))));
+    assert_matches!(lock.release().await, Err(ReleaseError::Lost(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -216,11 +217,11 @@ async fn every_task_that_waits_for_the_loss_is_notified() {
     for task in waiting {
         let result = tokio::time::timeout(10 * SECOND, task).await;
         let lost = result.expect("every task learns of the loss").unwrap();
-        assert!(matches!(lost.cause, Cause::Expired { .. }));
+        assert_matches!(lost.cause, Cause::Expired { .. });
     }
-    assert!(matches!(lock.check(), Err(Error::Lost(_))));
+    assert_matches!(lock.check(), Err(Error::Lost(_)));
     // A future that is created after the loss completes at once.
-    assert!(matches!(lock.lost().await.cause, Cause::Expired { .. }));
+    assert_matches!(lock.lost().await.cause, Cause::Expired { .. });
 }
 
 #[tokio::test(start_paused = true)]
@@ -308,7 +309,7 @@ fn client_that_outlives_its_runtime_reports_at_once_that_it_is_closed() {
         assert_eq!(locks.try_acquire("b").await.unwrap_err(), Error::Closed);
         assert_eq!(lock.lost().await.cause, Cause::Closed);
         assert!(!locks.close_within(SECOND).await);
-        assert!(matches!(lock.release().await, Err(ReleaseError::Lost(_))));
+        assert_matches!(lock.release().await, Err(ReleaseError::Lost(_)));
     });
 }
 
@@ -452,7 +453,7 @@ async fn renewal_beyond_the_maximum_hold_time_is_an_error() {
     tokio::time::sleep(55 * SECOND).await;
     assert!(lock.is_held());
     let error = lock.renew_now().await.unwrap_err();
-    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert_matches!(error, Error::Misconfigured(_));
     assert!(error.to_string().contains("max_hold"), "{error}");
     assert!(lock.is_held(), "the lock should still be held");
 }
@@ -496,7 +497,7 @@ async fn ready_succeeds_as_soon_as_the_server_is_available() {
     let (locks, driver) =
         tenure_client::runtime::connect_with(tenure_tokio::TokioRuntime::new(), &config).unwrap();
     tokio::spawn(driver);
-    assert!(matches!(locks.ready().await, Err(Error::Unavailable(_))));
+    assert_matches!(locks.ready().await, Err(Error::Unavailable(_)));
     let listener = tokio::net::UnixListener::bind(&path).unwrap();
     tokio::spawn(async move {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -643,7 +644,7 @@ async fn awaiting_a_request_acquires_it_with_its_options() -> Result<(), Error> 
         locks.lock_all(["c", "d"]).wait(SECOND).await.map(drop),
     ];
     for rival in rivals {
-        assert!(matches!(rival, Err(Error::Taken { .. })), "{rival:?}");
+        assert_matches!(rival, Err(Error::Taken { .. }));
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Tests of locks over a custom transport: one with a small buffer, one that buffers data until it
 //! is flushed, and a simulated network.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
@@ -283,7 +284,7 @@ fn short_partition_keeps_the_lock_and_long_partition_reports_its_loss() {
         turmoil::partition("holder", "db");
         let started_at = Instant::now();
         let lost = lock.lost().await;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
         assert!(
             started_at.elapsed() < LEASE,
             "the loss was reported after the lease ended"
@@ -333,12 +334,9 @@ fn waiter_gets_the_lock_after_the_network_is_repaired() {
             "completed before the network was repaired"
         );
         let lost = lock.lost().await;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
         let wait = locks.lock("job").wait(FIVE_SECONDS).acquire().await;
-        assert!(
-            matches!(wait, Err(Error::Unavailable(_) | Error::Taken { .. })),
-            "{wait:?}"
-        );
+        assert_matches!(wait, Err(Error::Unavailable(_) | Error::Taken { .. }));
         Ok(())
     });
     sim.run().unwrap();

@@ -1,5 +1,6 @@
 //! Errors that must reach somebody, and errors that must not cause a retry.
 
+use std::assert_matches;
 use std::future::pending;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -116,5 +117,5 @@ async fn run_or_skip_does_not_skip_for_a_lock_that_its_work_finds_taken() {
         .lock("a")
         .run_or_skip(|_| locks.try_acquire("b"))
         .await;
-    assert!(matches!(result, Err(Error::Taken { .. })));
+    assert_matches!(result, Err(Error::Taken { .. }));
 }

@@ -4,6 +4,7 @@
 //! `sleep` executes every renewal on the way. `advance` skips them, as if the process had been
 //! paused.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Error, Locks};
@@ -35,5 +36,5 @@ async fn process_notices_a_pause_longer_than_its_lease() {
     let lock = locks.acquire("nightly").await.unwrap();
     tokio::time::advance(HOUR).await;
     assert!(!lock.is_held());
-    assert!(matches!(lock.check(), Err(Error::Lost(_))));
+    assert_matches!(lock.check(), Err(Error::Lost(_)));
 }

@@ -1,5 +1,6 @@
 //! Tests of leader election with tokio's paused time.
 
+use std::assert_matches;
 use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -132,7 +133,7 @@ async fn stop_signal_ends_the_wait_to_lead_but_not_the_work() {
 async fn lead_returns_permanent_errors() {
     let locks = tenure_tokio::memory();
     let led = locks.lock("").lead(pending::<()>(), async |_| Ok(()));
-    assert!(matches!(led.await, Err(Error::Misconfigured(_))));
+    assert_matches!(led.await, Err(Error::Misconfigured(_)));
     let led = locks.lock("a").lead(pending::<()>(), async |_| {
         Ok(locks.close_within(HOUR).await)
     });
@@ -244,7 +245,7 @@ async fn spawned_leaders_can_borrow_and_change_their_state() {
         let lost = request()
             .lead_once(never(), |term| scheduler.tick(term))
             .await;
-        assert!(matches!(lost, Err(Error::Lost(_))));
+        assert_matches!(lost, Err(Error::Lost(_)));
         let ticks = request()
             .lead_mut(never(), async move |term| scheduler.tick(term).await)
             .await;

@@ -1,5 +1,6 @@
 //! Tests of lock sets with tokio's paused time.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Cause, Error, Locks, ReleaseError, Wait};
@@ -41,24 +42,21 @@ async fn lock_set_acquires_all_locks_or_none() {
     let locks = tenure_tokio::memory();
     let lock = locks.acquire("c").await.unwrap();
     let request = locks.lock_all(["c", "a", "b", "a"]);
-    assert!(matches!(
+    assert_matches!(
         request.clone().try_acquire().await,
         Err(Error::Taken { .. })
-    ));
+    );
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
 
     // The set was not acquired, so the minimum hold time does not keep any lock taken.
     let with_min_hold = request.clone().min_hold(SECOND * 100);
-    assert!(matches!(
-        with_min_hold.try_acquire().await,
-        Err(Error::Taken { .. })
-    ));
+    assert_matches!(with_min_hold.try_acquire().await, Err(Error::Taken { .. }));
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
 
     // The maximum wait applies to the whole set, not to each lock.
     let started_at = Instant::now();
     let waiting = request.clone().wait(SECOND).acquire().await;
-    assert!(matches!(waiting, Err(Error::Taken { .. })));
+    assert_matches!(waiting, Err(Error::Taken { .. }));
     assert!(started_at.elapsed() < SECOND * 11 / 10);
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
 
@@ -90,7 +88,7 @@ async fn lock_set_reports_the_first_loss_and_keeps_the_other_locks() {
     assert!(!held.is_held());
     assert_eq!(held.check(), Err(Error::Lost(lost)));
     assert!(held.get("a").unwrap().is_held() && held.get("c").unwrap().is_held());
-    assert!(matches!(held.release().await, Err(ReleaseError::Lost(_))));
+    assert_matches!(held.release().await, Err(ReleaseError::Lost(_)));
     assert!(is_free(&locks, "a").await && is_free(&locks, "c").await);
 }
 
@@ -126,10 +124,7 @@ async fn work_under_several_locks_is_cancelled_if_any_is_lost() {
             std::future::pending::<()>().await
         }));
         let ended = ended.await.unwrap();
-        assert!(matches!(
-            ended,
-            Err(tenure_client::RunError::Interrupted(_))
-        ));
+        assert_matches!(ended, Err(tenure_client::RunError::Interrupted(_)));
     }
     assert!(is_free(&locks, "a").await && is_free(&locks, "b").await);
     let none = locks.lock_all([""; 0]).run(async |held| held.len());

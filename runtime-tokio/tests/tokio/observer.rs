@@ -1,5 +1,6 @@
 //! Tests of the events that an observer receives.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -149,7 +150,7 @@ async fn woken_task_delivers_the_queued_events() {
             let Task(locks, recorder, seen) = &*self;
             let request = pin!(locks.lock("b").metric_name("kind").acquire());
             let lock = request.poll(&mut Context::from_waker(Waker::noop()));
-            assert!(matches!(lock, Poll::Ready(Ok(_))));
+            assert_matches!(lock, Poll::Ready(Ok(_)));
             seen.set(recorder.0.lock().unwrap().ended.clone()).unwrap();
         }
     }

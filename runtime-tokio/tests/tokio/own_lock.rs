@@ -1,5 +1,6 @@
 //! Work that asks for the lock that it holds.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Error, LockOptions};
@@ -43,7 +44,7 @@ async fn wait_that_can_end_is_not_refused() {
     let locks = tenure_tokio::memory();
     let limited = locks.lock("a").wait(HOUR);
     let result = locks.lock("a").run(|_| limited.acquire()).await.unwrap();
-    assert!(matches!(result, Err(Error::Taken { .. })));
+    assert_matches!(result, Err(Error::Taken { .. }));
 
     let other_client = tenure_tokio::memory();
     let result = locks.lock("a").run(|_| other_client.acquire("a")).await;

@@ -1,6 +1,7 @@
 //! Tests of a runtime that does not run its tasks, in memory. A current-thread runtime is in that
 //! state outside its `block_on`. `tests/system` has the tests on servers.
 
+use std::assert_matches;
 use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
@@ -171,7 +172,7 @@ fn end_of_the_runtime_closes_the_client_during_a_stall() {
     wait_for_renewals(&lock, 1);
 
     drop(runtime);
-    assert!(matches!(lock.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Closed));
+    assert_matches!(lock.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Closed);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! documented time. Some tests simulate a suspended machine, during which tokio's clock stands
 //! still.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,10 +39,7 @@ async fn lease_is_renewed_for_hours_of_virtual_time() {
         assert!(lock.is_held());
         assert!(lock.remaining() > LEASE / 2);
     }
-    assert!(matches!(
-        locks.try_acquire("a").await,
-        Err(Error::Taken { .. })
-    ));
+    assert_matches!(locks.try_acquire("a").await, Err(Error::Taken { .. }));
     assert!(lock.release().await.unwrap().confirmed);
     assert!(locks.try_acquire("a").await.succeeded());
 }
@@ -57,15 +55,12 @@ async fn without_renewal_the_loss_is_reported_one_stop_window_before_expiry() {
     assert!(lock.is_held());
     let lost = lock.lost().await;
     assert_at(start, Duration::from_secs(24));
-    assert!(matches!(lost.cause, Cause::Expired { late_by } if late_by <= TIMER_PRECISION));
+    assert_matches!(lost.cause, Cause::Expired { late_by } if late_by <= TIMER_PRECISION);
     let window = lock.stop_window(&lost);
     assert!(window <= Duration::from_secs(3) && window >= Duration::from_secs(3) - TIMER_PRECISION);
     assert!(!lock.is_held());
     // The key exists until the guard is dropped, because the work may still be running.
-    assert!(matches!(
-        locks.try_acquire("a").await,
-        Err(Error::Taken { .. })
-    ));
+    assert_matches!(locks.try_acquire("a").await, Err(Error::Taken { .. }));
     drop(lock);
     assert!(locks.try_acquire("a").await.succeeded());
     assert_at(start, Duration::from_secs(24));
@@ -84,10 +79,7 @@ async fn lost_lock_becomes_free_when_its_lease_expires() {
     assert!(!lock.is_held() && second.is_held());
     // Dropping the lost lock does not affect the new one.
     drop(lock);
-    assert!(matches!(
-        locks.try_acquire("a").await,
-        Err(Error::Taken { .. })
-    ));
+    assert_matches!(locks.try_acquire("a").await, Err(Error::Taken { .. }));
     assert!(second.release().await.unwrap().confirmed);
 }
 
@@ -105,9 +97,7 @@ async fn lock_ends_before_its_maximum_hold_time_is_over() {
     assert!(start.elapsed() > max_hold - LEASE && start.elapsed() < max_hold);
     assert!(start.elapsed() + lock.stop_window(&lost) <= max_hold);
     assert!(!lock.is_held());
-    assert!(
-        matches!(lock.release().await, Err(ReleaseError::Lost(lost)) if lost.cause == Cause::MaxHold)
-    );
+    assert_matches!(lock.release().await, Err(ReleaseError::Lost(lost)) if lost.cause == Cause::MaxHold);
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,7 +112,7 @@ async fn wait_times_out_exactly_at_its_limit() {
     ] {
         let start = Instant::now();
         let waited = locks.lock("a").wait(Wait::For(wait)).acquire().await;
-        assert!(matches!(waited, Err(Error::Taken { holder }) if holder.label.is_some()));
+        assert_matches!(waited, Err(Error::Taken { holder }) if holder.label.is_some());
         assert_at(start, wait);
     }
     let start = Instant::now();
@@ -167,7 +157,7 @@ async fn run_stops_the_work_at_the_time_of_the_loss() {
     let start = Instant::now();
     let request = locks.lock("a").lease(LEASE).no_renew();
     let ran = request.run(|_| sleep(Duration::from_hours(1))).await;
-    assert!(matches!(ran, Err(RunError::Interrupted(_))));
+    assert_matches!(ran, Err(RunError::Interrupted(_)));
     assert_at(start, Duration::from_secs(24));
 }
 
@@ -184,7 +174,7 @@ async fn run_returns_a_result_that_was_finished_after_the_loss() {
         panic!("{ran:?}");
     };
     assert_eq!(*result, (false, "done"));
-    assert!(matches!(lost.cause, Cause::Expired { .. }));
+    assert_matches!(lost.cause, Cause::Expired { .. });
     let error = ran.map_err(Error::from).unwrap_err();
     assert!(error.to_string().contains("the work finished"), "{error}");
     assert!(!error.is_retryable(), "it would do the work again");
@@ -256,7 +246,7 @@ async fn suspension_beyond_the_lease_ends_the_lock_at_once_and_is_reported_soon(
     machine.suspend(120);
     assert!(!lock.is_held());
     assert_eq!(lock.remaining(), Duration::ZERO);
-    assert!(matches!(lock.check(), Err(Error::Lost(_))));
+    assert_matches!(lock.check(), Err(Error::Lost(_)));
 
     // No timer has fired in the meantime. The driver reads the clock every second while a lock is
     // held.
@@ -280,7 +270,7 @@ async fn suspension_beyond_the_lease_ends_the_lock_at_once_and_is_reported_soon(
     sleep(Duration::from_mins(2)).await;
     assert_eq!(machine.count(), (1, renewed));
     assert!(!lock.is_held());
-    assert!(matches!(lock.release().await, Err(ReleaseError::Lost(again)) if again == lost));
+    assert_matches!(lock.release().await, Err(ReleaseError::Lost(again)) if again == lost);
     assert!(machine.locks.try_acquire("a").await.acquired().is_some());
 }
 

@@ -1,6 +1,7 @@
 //! Tests of grants whose callers do not come, in virtual time. A future that is not polled stands
 //! for a caller that hangs.
 
+use std::assert_matches;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -155,7 +156,7 @@ async fn withdrawal_does_not_prolong_the_wait() {
     sleep(2 * LEASE).await;
 
     let _rival = locks.try_acquire("a").await.unwrap();
-    assert!(matches!(standby.await, Err(Error::Taken { .. })));
+    assert_matches!(standby.await, Err(Error::Taken { .. }));
     assert_eq!(began.elapsed().as_secs(), 10 * LEASE.as_secs());
 }
 

@@ -1,6 +1,7 @@
 //! Tests of work under a lock, with tokio's paused time: its errors, its time limit, its threads,
 //! and a drain.
 
+use std::assert_matches;
 use std::future::pending;
 use std::time::Duration;
 
@@ -51,7 +52,7 @@ async fn expiry_before_the_time_limit_is_reported_as_an_expiry() {
     let locks = tenure_tokio::memory();
     let request = locks.lock("a").no_renew().time_limit(HOUR);
     let lost = request.acquire().await.unwrap().lost().await;
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
 }
 
 #[derive(Debug, PartialEq)]
@@ -87,7 +88,7 @@ async fn fallible_work_returns_its_own_errors_and_those_of_the_lock() {
     assert_eq!(request().run_or_skip(pay(Ok(1))).await, Ok(None));
     assert!(began.elapsed().is_zero());
     let refused = request().run_fallible(pay(Ok(1))).await;
-    assert!(matches!(refused, Err(OwnError::Lock(Error::Taken { .. }))));
+    assert_matches!(refused, Err(OwnError::Lock(Error::Taken { .. })));
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,7 +137,7 @@ async fn leader_steps_down_at_once_but_its_lock_stays_with_its_blocking_work() {
     assert_eq!(leader.await.unwrap(), Ok(None));
     sleep(15 * SECOND).await;
     assert!(is_taken(&locks, "a").await && !drain.is_finished());
-    assert!(matches!(job(), Err(Error::Lost(_))));
+    assert_matches!(job(), Err(Error::Lost(_)));
     assert!(drain.await.unwrap().finished);
 }
 
@@ -153,9 +154,7 @@ async fn drain_cancels_the_work_that_is_not_done_at_its_limit() {
         (false, true, HOUR)
     );
     assert_eq!(quick.await.unwrap(), Ok(()));
-    assert!(
-        matches!(slow.await.unwrap(), Err(RunError::Interrupted(lost)) if lost.cause == Cause::Closed)
-    );
+    assert_matches!(slow.await.unwrap(), Err(RunError::Interrupted(lost)) if lost.cause == Cause::Closed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,7 +170,7 @@ async fn drain_reports_work_that_a_close_or_a_shorter_drain_cancels() {
         } else {
             locks.close().await;
         }
-        assert!(matches!(work.await.unwrap(), Err(RunError::Interrupted(_))));
+        assert_matches!(work.await.unwrap(), Err(RunError::Interrupted(_)));
         assert!(!drain.await.unwrap().finished);
     }
 }
@@ -209,7 +208,7 @@ async fn pause_beyond_the_lease_is_an_expiry_although_the_time_limit_came_first(
         .await
         .unwrap();
     tokio::time::advance(HOUR).await;
-    assert!(matches!(lock.lost().await.cause, Cause::Expired { .. }));
+    assert_matches!(lock.lost().await.cause, Cause::Expired { .. });
 }
 
 #[tokio::test(start_paused = true)]

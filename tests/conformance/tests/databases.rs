@@ -17,6 +17,7 @@ mod session_waits;
 #[path = "databases/transactions.rs"]
 mod transactions;
 
+use std::assert_matches;
 use std::env;
 use std::process::{self, Command};
 use std::sync::Arc;
@@ -163,7 +164,7 @@ fn lock_dropped_after_its_runtime_ended_is_still_released() {
         drop(first);
         assert!(!held.is_held());
         let refused = runtime().block_on(locks.acquire("b"));
-        assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
+        assert_matches!(refused, Err(Error::Closed));
         drop(held);
         assert!(is_acquired(&connect(database), "a"));
     });
@@ -183,7 +184,7 @@ fn postgresql_grants_no_lock_while_its_synchronous_standby_is_missing() {
     wait_for("nobody");
     thread::sleep(IDLE);
     let error = locks.try_acquire("a").unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert_matches!(error, Error::Unavailable(_));
     assert!(error.to_string().contains("synchronous standby"), "{error}");
     wait_for("");
     assert!(locks.request("a").wait(LONG).acquire().is_ok());

@@ -4,6 +4,7 @@
 //! Resources are counted for the whole process, so each runtime is tested in a child process that
 //! runs this same program.
 
+use std::assert_matches;
 use std::future::Future;
 use std::ops::DerefMut;
 use std::pin::{Pin, pin};
@@ -195,7 +196,7 @@ impl Fixture {
                 let mut closing: Vec<Boxed<()>> = clients.iter().map(|it| it.close()).collect();
                 // A call that runs on its own thread may have finished already.
                 closing.retain_mut(|closing| poll_once(closing).is_pending());
-                assert!(matches!(waiting.await, Err(Error::Closed)));
+                assert_matches!(waiting.await, Err(Error::Closed));
                 for guard in guards {
                     let lost = guard.lost_within(LONG, self.runtime.sleep(LONG)).await;
                     assert!(lost.is_some());

@@ -1,5 +1,6 @@
 //! What the tests of several stores do with their clients.
 
+use std::assert_matches;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -79,7 +80,7 @@ pub fn assert_denied_requests_fail_alone(locks: &BlockingLocks, admin: &Blocking
     };
     let be_denied = |name| {
         let result = locks.request(name).shared().try_acquire();
-        assert!(matches!(result, Err(Error::Denied(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Denied(_)));
     };
     thread::scope(|scope| {
         for (plain, shared) in [("a", "b"), ("c", "d")] {

@@ -1,6 +1,7 @@
 //! Tests of the harness itself. If its tools did nothing, other tests could pass for the wrong
 //! reason.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
@@ -485,10 +486,8 @@ fn scripted_server_follows_its_configured_handshake() -> Outcome {
         Handshake::default(),
         &[&["HELLO", "2"], &["PING"], &["AUTH", "p"]],
     )?;
-    assert!(
-        matches!(&replies[0], Reply::Array(parts) if parts.len() == 14),
-        "{replies:?}"
-    );
+    assert_matches!(&replies[0], Reply::Array(parts) if parts.len() == 14,
+        "{replies:?}");
     assert_eq!(replies[1], Reply::Simple("PONG".into()));
     assert!(replies[2].is_error("ERR"));
     for (hello, word) in [

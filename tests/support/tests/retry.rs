@@ -1,5 +1,6 @@
 //! Forges failures that occur only in the first try, and checks which of them fail the run.
 
+use std::assert_matches;
 use std::process::{self, Command};
 use std::thread;
 use std::time::Duration;
@@ -37,7 +38,7 @@ forged! {
         miss_deadline()
     };
     plain_assertion_fails_the_run: 1, || {
-        assert!(matches!(memory().acquire("a"), Err(Error::Taken { .. })));
+        assert_matches!(memory().acquire("a"), Err(Error::Taken { .. }));
         Ok(())
     };
     plain_error_fails_the_run: 1, || Err("granted".into());

@@ -3,6 +3,7 @@
 //! They run one at a time on the main thread, because a forked process has only the thread that
 //! called `fork`.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
@@ -468,7 +469,7 @@ fn fork_does_not_affect_parent_locks_on_tokio() -> Outcome {
                 tokio::task::yield_now().await;
                 locks.acquire("b").await
             });
-            assert!(matches!(refused, Err(Error::Forked { .. })));
+            assert_matches!(refused, Err(Error::Forked { .. }));
             assert!(!lock.is_held());
             drop((lock, locks, runtime));
         }),

@@ -2,6 +2,7 @@
 
 mod next_steps;
 
+use core::assert_matches;
 use core::time::Duration;
 use std::vec::Vec;
 
@@ -191,10 +192,7 @@ fn rule_s5_lock_is_acquired_even_if_the_follow_up_read_gets_no_reply() {
     let failure = Failure::Connection(ConnectionFault::Closed);
     exchange.handle_no_reply(NOW, leases, partial_reply, true, failure);
     let event = leases.poll_event().expect("the answer");
-    assert!(
-        matches!(event.kind, EventKind::Acquired { .. }),
-        "{event:?}"
-    );
+    assert_matches!(event.kind, EventKind::Acquired { .. }, "{event:?}");
 }
 
 /// After an unanswered attempt, a release has a command for each of two tokens.
@@ -244,14 +242,12 @@ fn rule_s8_release_is_no_loss_if_only_its_second_command_fails() {
         let end = core::iter::from_fn(|| driver.leases.poll_event())
             .last()
             .unwrap();
-        assert!(
-            matches!(
-                end.kind,
-                EventKind::Released {
-                    confirmed: true,
-                    ..
-                }
-            ),
+        assert_matches!(
+            end.kind,
+            EventKind::Released {
+                confirmed: true,
+                ..
+            },
             "{end:?}"
         );
     }

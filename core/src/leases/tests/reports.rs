@@ -1,5 +1,7 @@
 //! Tests of what the table reports to its driver, and of requests that wait behind another one.
 
+use core::assert_matches;
+
 use super::*;
 use crate::leases::ended_wait::EndedWait;
 use crate::store::{KeyHolder, KeyState, Reply};
@@ -60,7 +62,7 @@ fn rule_s19_refusal_without_a_holder_is_no_error() {
     leases.handle_reply(START, &op, START, refusal);
     leases.handle_timeout(START + MS);
     let kind = leases.poll_event().unwrap().kind;
-    assert!(matches!(kind, EventKind::TimedOut(_)), "{kind:?}");
+    assert_matches!(kind, EventKind::TimedOut(_));
 }
 
 /// A timeout says that the lock is taken, and callers skip their work for that.

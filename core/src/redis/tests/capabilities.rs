@@ -1,6 +1,7 @@
 //! Tests of the commands that the client sends to each kind of server, and of the fallbacks for
 //! unsupported commands.
 
+use core::assert_matches;
 use std::format;
 use std::string::{String, ToString};
 use std::vec::Vec;
@@ -204,9 +205,7 @@ fn client_omits_the_get_option_if_the_user_has_no_read_permission() {
     let id = world.acquire_and_assert_held("c", timing(ms(3_000)));
     world.server.put("lock:c", b"other", None);
     world.run(ms(700));
-    assert!(
-        matches!(world.last_event(id).1, EventKind::Lost { lost, .. } if lost.cause == Cause::Gone)
-    );
+    assert_matches!(world.last_event(id).1, EventKind::Lost { lost, .. } if lost.cause == Cause::Gone);
 }
 
 #[test]
@@ -317,9 +316,7 @@ fn key_of_another_type_is_never_changed() {
             .keys
             .insert(b"lock:a".to_vec(), (StoredValue::List, None));
         world.run(ms(700));
-        assert!(
-            matches!(world.last_event(id).1, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced)
-        );
+        assert_matches!(world.last_event(id).1, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced);
 
         // Another client replaces the key with a list, and the holder releases the lock before its
         // next renewal. The release detects the loss.
@@ -331,7 +328,7 @@ fn key_of_another_type_is_never_changed() {
             .insert(b"lock:a".to_vec(), (StoredValue::List, None));
         world.release(id);
         world.run(ms(50));
-        assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
+        assert_matches!(world.last_event(id).1, EventKind::Lost { .. });
         assert!(world.client.leases().is_empty());
         assert_eq!(world.server.keys[&b"lock:a"[..]].0, StoredValue::List);
     }

@@ -1,5 +1,6 @@
 //! The step driver, on a host with a virtual clock and an awkward socket.
 
+use core::assert_matches;
 use core::task::Poll;
 use std::collections::VecDeque;
 use std::vec::Vec;
@@ -285,14 +286,11 @@ fn rule_s3_boards_with_the_same_random_bytes_do_not_take_each_others_lock() {
             driver
         });
         let granted = events(&mut first, 1_000);
-        assert!(matches!(granted[..], [EventKind::Acquired { .. }]));
+        assert_matches!(granted[..], [EventKind::Acquired { .. }]);
 
         second.host_mut().server.keys = first.host().server.keys.clone();
         let refused = events(&mut second, 1_000);
-        assert!(
-            matches!(refused[..], [EventKind::HeldByOther(_)]),
-            "{refused:?}"
-        );
+        assert_matches!(refused[..], [EventKind::HeldByOther(_)], "{refused:?}");
     }
 }
 
@@ -305,13 +303,13 @@ fn logins(driver: &Driver<Board>) -> Vec<&str> {
 fn new_credentials_go_to_the_open_connection_and_to_the_next_one() {
     let (mut driver, id) = holder(Options::NONE);
     driver.set_credentials(None, "wrong");
-    assert!(matches!(
+    assert_matches!(
         steps(&mut driver, 1_000)[..],
         [Step::Connection(ConnectionEvent::ConnectFailed {
             fault: crate::error::ConnectionFault::LoginRefused,
             ..
         })]
-    ));
+    );
     driver.set_credentials(Some("app"), "new");
     steps(&mut driver, 60_000);
     assert!(driver.is_held(id) && driver.host().aborts == 0);
@@ -348,9 +346,7 @@ fn clock_that_wraps_loses_the_lock_and_it_can_be_acquired_again() {
     driver.host_mut().micros = WRAP;
     assert!(!driver.is_held(id));
     let events = events(&mut driver, 0);
-    assert!(
-        matches!(events[..], [EventKind::Lost { lost, .. }] if lost.cause == Cause::ClockWentBack)
-    );
+    assert_matches!(events[..], [EventKind::Lost { lost, .. }] if lost.cause == Cause::ClockWentBack);
     driver.release(id);
     let id = request(&mut driver, Wait::Forever, Options::NONE);
     steps(&mut driver, 100_000);
@@ -380,10 +376,7 @@ fn reply_that_arrived_during_a_pause_is_read_before_its_timeout() {
     steps(&mut driver, 1_000);
     driver.host_mut().holds_replies = false;
     driver.host_mut().micros += 10_000_000;
-    assert!(matches!(
-        events(&mut driver, 0)[..],
-        [EventKind::Renewed { .. }]
-    ));
+    assert_matches!(events(&mut driver, 0)[..], [EventKind::Renewed { .. }]);
     assert_eq!(driver.host().aborts, 0);
 }
 
@@ -391,12 +384,9 @@ fn reply_that_arrived_during_a_pause_is_read_before_its_timeout() {
 fn peer_that_never_stops_sending_does_not_hide_a_loss() {
     let (mut driver, _) = holder(Options::NONE);
     driver.host_mut().is_flooded = true;
-    assert!(matches!(driver.step(), Step::Sleep(sleep) if sleep.at_most.is_zero()));
+    assert_matches!(driver.step(), Step::Sleep(sleep) if sleep.at_most.is_zero());
     driver.host_mut().micros += 25_000_000;
-    assert!(matches!(
-        events(&mut driver, 0)[..],
-        [EventKind::Lost { .. }]
-    ));
+    assert_matches!(events(&mut driver, 0)[..], [EventKind::Lost { .. }]);
 }
 
 #[test]
@@ -421,9 +411,7 @@ fn failure_has_the_text_of_the_connect_error() {
     driver.host_mut().is_refusing = true;
     request(&mut driver, Wait::Now, Options::NONE);
     let events = events(&mut driver, 1_000);
-    assert!(
-        matches!(&events[..], [EventKind::Failed(it)] if it.text.as_deref() == Some("no cable"))
-    );
+    assert_matches!(&events[..], [EventKind::Failed(it)] if it.text.as_deref() == Some("no cable"));
 }
 
 #[test]
@@ -447,7 +435,7 @@ fn query_finds_an_abandoned_lock() {
         panic!("no answer")
     };
     assert_eq!(answer.id, query);
-    assert!(matches!(answer.result, Ok(Answer::Inspected(Some(_)))));
+    assert_matches!(answer.result, Ok(Answer::Inspected(Some(_))));
 }
 
 #[test]
@@ -512,14 +500,12 @@ fn socket_that_takes_nothing_for_30_seconds_is_replaced() {
         let id = request(&mut driver, Wait::Forever, Options::NONE);
         steps(&mut driver, 29_900);
         assert_eq!(driver.host().aborts, 0);
-        assert!(matches!(
-            &steps(&mut driver, 5_000)[..],
+        assert_matches!(&steps(&mut driver, 5_000)[..],
             [
                 Step::Connection(ConnectionEvent::HostFailed(text)),
                 Step::Connection(ConnectionEvent::Down(_)),
                 ..
-            ] if text.contains("no bytes for 30 s")
-        ));
+            ] if text.contains("no bytes for 30 s"));
         assert!(driver.is_held(id) && driver.host().aborts == 1);
     }
 }
@@ -529,7 +515,7 @@ fn socket_that_takes_nothing_is_replaced_although_each_request_waits_for_less() 
     let mut driver = driver_with_dead_socket();
     request(&mut driver, Wait::Now, Options::NONE);
     let failed = events(&mut driver, 29_900);
-    assert!(matches!(failed[..], [EventKind::Failed(_)]));
+    assert_matches!(failed[..], [EventKind::Failed(_)]);
     assert_eq!(driver.host().aborts, 0);
     steps(&mut driver, 200);
     assert_eq!(driver.host().aborts, 1);
@@ -614,14 +600,12 @@ fn reply_timeout_applies_after_a_refusal_and_during_one() {
 fn events_have_the_text_of_a_read_error() {
     let (mut driver, _) = holder(Options::NONE);
     driver.host_mut().read_error = Some("bad record");
-    assert!(matches!(
-        &steps(&mut driver, 1_000)[..3],
+    assert_matches!(&steps(&mut driver, 1_000)[..3],
         [
             Step::Connection(ConnectionEvent::HostFailed(first)),
             Step::Connection(ConnectionEvent::Down(_)),
             Step::Connection(ConnectionEvent::ConnectFailed { text: Some(second), .. }),
-        ] if **first == *"bad record" && **first == **second
-    ));
+        ] if **first == *"bad record" && **first == **second);
 }
 
 /// Requests a lock of `lease_ms`, which `count` replicas must confirm. Zero means no replicas.

@@ -1,6 +1,7 @@
 //! Tests of the minimum hold time (rule S6). During this time, nobody else can acquire the lock,
 //! even if its holder has already released it.
 
+use core::assert_matches;
 use core::time::Duration;
 
 use super::server::Server;
@@ -116,10 +117,7 @@ fn rule_s6_dropping_the_guard_of_a_lost_lock_respects_the_minimum_hold_time() {
     let id = world.acquire_and_assert_held("a", with_min_hold(ms(3_000)));
     world.loses_all_bytes = true;
     world.run(ms(2_300));
-    assert!(matches!(
-        last_event_kind(&world, id),
-        EventKind::Lost { .. }
-    ));
+    assert_matches!(last_event_kind(&world, id), EventKind::Lost { .. });
     world.loses_all_bytes = false;
     world.disconnect();
     world.run(ms(100));
@@ -154,10 +152,7 @@ fn rule_s3_early_release_does_not_overwrite_the_key_of_another_holder() {
         world.server.put("lock:a", b"theirs", Some(1 << 40));
         world.release(id);
         world.run(ms(50));
-        assert!(matches!(
-            last_event_kind(&world, id),
-            EventKind::Lost { .. }
-        ));
+        assert_matches!(last_event_kind(&world, id), EventKind::Lost { .. });
         assert_eq!(world.stored_token("a").as_deref(), Some("theirs"));
     });
 }

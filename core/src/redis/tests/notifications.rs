@@ -1,6 +1,7 @@
 //! Tests of how the server notifies waiters and holders, and of how the client polls without
 //! notifications.
 
+use core::assert_matches;
 use core::time::Duration;
 use std::format;
 use std::string::String;
@@ -320,7 +321,7 @@ fn rule_s9_waiter_makes_a_last_attempt_even_without_a_notification() {
     world.run(ms(6_000));
     let (at, kind) = world.last_event(id);
     assert_eq!(at, requested_at + ms(5_000));
-    assert!(matches!(kind, EventKind::TimedOut(holder) if holder.label.as_deref() == Some("them")));
+    assert_matches!(kind, EventKind::TimedOut(holder) if holder.label.as_deref() == Some("them"));
     let last_attempt = world
         .server
         .log
@@ -528,10 +529,7 @@ fn renew_now_works_while_the_key_is_being_checked() {
     world.run(ms(10));
     assert!(world.is_held(id));
     let events = &world.events[event_count_before..];
-    assert!(
-        matches!(events, [(.., EventKind::Renewed { .. })]),
-        "{events:?}"
-    );
+    assert_matches!(events, [(.., EventKind::Renewed { .. })]);
 }
 
 // ---- force release ----
@@ -678,10 +676,7 @@ fn renew_now_respects_max_hold_while_the_key_is_being_checked() {
     world.run(ms(10));
     assert_eq!(world.server.count_commands_containing("SET"), renewal_count);
     let last_event = &world.events.last().unwrap().2;
-    assert!(
-        matches!(last_event, EventKind::RenewalFailed(_)),
-        "{last_event:?}"
-    );
+    assert_matches!(last_event, EventKind::RenewalFailed(_));
 }
 
 #[test]
@@ -756,9 +751,7 @@ fn missing_read_permission_for_one_lock_does_not_affect_other_requests() {
     let single_attempt = world.acquire("b", timing(LEASE), Wait::Now);
     world.run(ms(100));
     let (_, kind) = world.last_event(single_attempt);
-    assert!(
-        matches!(kind, EventKind::HeldByOther(holder) if holder.label.as_deref() == Some("them"))
-    );
+    assert_matches!(kind, EventKind::HeldByOther(holder) if holder.label.as_deref() == Some("them"));
 }
 
 #[test]
@@ -987,10 +980,7 @@ fn foreign_value_of_any_size_counts_as_another_holder() {
         let single_attempt = world.acquire("b", timing(LEASE), Wait::Now);
         world.run(ms(20_000));
         let (_, kind) = world.last_event(single_attempt);
-        assert!(
-            matches!(kind, EventKind::HeldByOther(holder) if holder.label.is_none()),
-            "{kind:?}"
-        );
+        assert_matches!(kind, EventKind::HeldByOther(holder) if holder.label.is_none());
         assert!(world.is_held(held_lock) && world.events_of(waiter).is_empty());
         assert_eq!(world.connect_attempts, 1);
         // Another client replaces the token of a held lock with a long value.

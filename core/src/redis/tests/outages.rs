@@ -2,6 +2,7 @@
 //! The lock is lost if the outage lasts more than two thirds of the lease. The tests for S12 check
 //! what happens when the local clock jumps.
 
+use core::assert_matches;
 use core::time::Duration;
 
 use super::server::Server;
@@ -133,7 +134,7 @@ fn rule_s12_loss_is_reported_once_if_the_clock_jumps_past_expiry() {
         assert!(!world.is_held(id));
         let mut losses = 0;
         while let crate::redis::Output::Lease(event) = world.client.poll_output(jump) {
-            assert!(matches!(event.kind, EventKind::Lost { .. }));
+            assert_matches!(event.kind, EventKind::Lost { .. });
             losses += 1;
         }
         assert_eq!(losses, 1);

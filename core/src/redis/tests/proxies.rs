@@ -1,5 +1,7 @@
 //! Tests of the errors with which a proxy says that it has trouble with its server.
 
+use core::assert_matches;
+
 use super::server::Server;
 use super::world::{World, ms, timing};
 use crate::config::Wait;
@@ -41,10 +43,7 @@ fn rule_s6_attempt_whose_reply_a_proxy_has_lost_leaves_no_key() {
     let id = world.acquire("a", timing(ms(30_000)), Wait::Now);
     world.run(ms(100));
     let event = world.last_event(id).1;
-    assert!(
-        matches!(event, EventKind::Failed(it) if it.failure.is_temporary()),
-        "{event:?}"
-    );
+    assert_matches!(event, EventKind::Failed(it) if it.failure.is_temporary());
     assert_eq!(world.stored_token("a"), None);
 }
 
@@ -57,10 +56,7 @@ fn release_whose_reply_a_proxy_has_lost_is_no_loss() {
         world.release(id);
         world.run(ms(5_000));
         let event = world.last_event(id).1;
-        assert!(
-            matches!(event, EventKind::Released { confirmed: true }),
-            "{event:?}"
-        );
+        assert_matches!(event, EventKind::Released { confirmed: true });
     }
 }
 

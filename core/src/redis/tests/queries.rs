@@ -1,6 +1,7 @@
 //! Tests of queries, which inspect, list or release locks, or read information about the server. In
 //! some tests, the connection closes during a query.
 
+use core::assert_matches;
 use core::time::Duration;
 use std::borrow::ToOwned;
 use std::format;
@@ -395,10 +396,7 @@ fn unsent_force_release_is_sent_on_the_next_connection() {
     world.max_bytes_per_write = usize::MAX;
     world.disconnect();
     world.run(ms(1_000));
-    assert!(matches!(
-        world.query_result(id).1,
-        Ok(Answer::Removed(Some(_)))
-    ));
+    assert_matches!(world.query_result(id).1, Ok(Answer::Removed(Some(_))));
     assert_eq!(world.server.count_commands_containing("EVAL"), 1);
 }
 

@@ -1,5 +1,6 @@
 //! Tests of how a lock ends, and of how lock names are encoded (rules S8, S9, S13 and S15).
 
+use core::assert_matches;
 use std::vec;
 
 use super::server::Server;
@@ -54,9 +55,7 @@ fn rule_s8_release_that_finds_no_key_reports_a_loss() {
     world.server.keys.clear();
     world.release(id);
     world.run(ms(5));
-    assert!(
-        matches!(world.last_event(id).1, EventKind::Lost { lost, .. } if lost.cause == Cause::Gone)
-    );
+    assert_matches!(world.last_event(id).1, EventKind::Lost { lost, .. } if lost.cause == Cause::Gone);
 }
 
 #[test]
@@ -81,9 +80,7 @@ fn rule_s8_release_reports_a_loss_if_a_delayed_attempt_recreated_the_key() {
     );
     world.release(id);
     world.run(ms(10));
-    assert!(
-        matches!(world.last_event(id).1, EventKind::Lost { lost, .. } if lost.cause == Cause::Gone)
-    );
+    assert_matches!(world.last_event(id).1, EventKind::Lost { lost, .. } if lost.cause == Cause::Gone);
     assert_eq!(world.stored_token("a"), None);
 }
 
@@ -111,10 +108,7 @@ fn rule_s8_loss_event_does_not_name_the_previous_holder() {
     assert!(world.is_held(id));
     world.server.put("lock:a", b"foreign", None);
     world.run(ms(700));
-    assert!(matches!(
-        world.last_event(id).1,
-        EventKind::Lost { by: None, .. }
-    ));
+    assert_matches!(world.last_event(id).1, EventKind::Lost { by: None, .. });
 }
 
 #[test]
@@ -124,7 +118,7 @@ fn rule_s8_release_after_expiry_is_reported_as_a_loss_and_cleaned_up() {
     world.pause(ms(2_900));
     world.client.leases_mut().release(world.now, id);
     world.run(ms(50));
-    assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
+    assert_matches!(world.last_event(id).1, EventKind::Lost { .. });
     // Although the lock is lost, the release still removes the token from the server. This
     // completes the cleanup, so the lease table is empty.
     assert!(world.client.leases().is_empty());
@@ -157,10 +151,7 @@ fn rule_s8_lock_is_reported_as_expired_if_its_release_arrives_too_late() {
     world.latency = ms(1);
     world.run(ms(1_600));
     let event = world.last_event(id).1;
-    assert!(
-        matches!(event, EventKind::Lost { lost, .. } if matches!(lost.cause, Cause::Expired { .. })),
-        "{event:?}"
-    );
+    assert_matches!(event, EventKind::Lost { lost, .. } if matches!(lost.cause, Cause::Expired { .. }));
 }
 
 #[test]
@@ -210,8 +201,5 @@ fn rule_s9_max_hold_applies_even_if_the_last_renewal_waited_for_a_connection() {
     world.run_until(granted_at + ms(10_001));
     assert!(!world.is_held(id));
     let (_, kind) = world.last_event(id);
-    assert!(
-        matches!(kind, EventKind::Lost { lost, .. } if lost.stop_by <= granted_at + ms(10_000)),
-        "{kind:?}"
-    );
+    assert_matches!(kind, EventKind::Lost { lost, .. } if lost.stop_by <= granted_at + ms(10_000));
 }

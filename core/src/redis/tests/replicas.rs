@@ -1,5 +1,6 @@
 //! Tests for rule S16: a write counts only after enough replicas have confirmed it.
 
+use core::assert_matches;
 use std::string::String;
 use std::vec::Vec;
 
@@ -271,8 +272,9 @@ fn rule_s16_replica_confirmation_is_ignored_if_the_write_was_refused() {
         world.server.put("lock:a", b"foreign", Some(1 << 40));
         let id = acquire(&mut world, Wait::Now);
         world.run(ms(100));
-        assert!(
-            matches!(world.events_of(id)[..], [EventKind::HeldByOther(_)]),
+        assert_matches!(
+            world.events_of(id)[..],
+            [EventKind::HeldByOther(_)],
             "{replica_error:?}"
         );
     }

@@ -1,5 +1,6 @@
 //! Tests for the safety rules. The name of each test begins with the number of its rule.
 
+use core::assert_matches;
 use core::time::Duration;
 use std::string::ToString;
 use std::vec;
@@ -101,9 +102,7 @@ fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
     world.pause(ms(3_500));
     world.drive();
     let (_, kind) = world.last_event(id);
-    assert!(
-        matches!(kind, EventKind::Lost { lost, .. } if matches!(lost.cause, Cause::Expired { .. }))
-    );
+    assert_matches!(kind, EventKind::Lost { lost, .. } if matches!(lost.cause, Cause::Expired { .. }));
     assert!(!world.is_held(id));
 }
 
@@ -119,10 +118,7 @@ fn rule_s7_key_that_expired_during_a_pause_is_reported_as_expired() {
     assert_eq!(world.stored_token("a"), None);
     world.drive();
     let (_, kind) = world.last_event(id);
-    assert!(
-        matches!(kind, EventKind::Lost { lost, .. } if matches!(lost.cause, Cause::Expired { .. })),
-        "{kind:?}"
-    );
+    assert_matches!(kind, EventKind::Lost { lost, .. } if matches!(lost.cause, Cause::Expired { .. }));
 }
 
 #[test]
@@ -281,7 +277,7 @@ fn rule_s4_key_of_a_lost_lock_is_not_deleted_before_the_guard_is_dropped() {
     let id = world.acquire_and_assert_held("a", timing(ms(3_000)));
     world.loses_replies = true;
     world.run(ms(2_050));
-    assert!(matches!(world.last_event(id).1, EventKind::Lost { .. }));
+    assert_matches!(world.last_event(id).1, EventKind::Lost { .. });
     world.loses_replies = false;
     let log_len = world.server.log.len();
     world.run(ms(400));
@@ -437,10 +433,7 @@ fn rule_s5_late_attempt_from_a_dead_connection_does_not_hide_a_loss() {
     );
     world.run(ms(6_000));
     let (_, kind) = world.last_event(id);
-    assert!(
-        matches!(kind, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced),
-        "{kind:?}"
-    );
+    assert_matches!(kind, EventKind::Lost { lost, by: None } if lost.cause == Cause::Replaced);
     // Rule S6: attempt 2 acquired the lock, but the key has the token of attempt 1. Dropping the
     // guard must still delete the key.
     world.drop_guard(id);
@@ -670,9 +663,7 @@ fn rule_s7_locks_are_renewed_by_script_if_the_server_is_out_of_memory() {
         let single_attempt = world.acquire("c", timing(ms(3_000)), Wait::Now);
         world.run(ms(1_000));
         assert!(world.events_of(waiter).is_empty());
-        assert!(
-            matches!(world.last_event(single_attempt).1, EventKind::Failed(fault) if fault.failure == Failure::Server(ServerError::OutOfMemory))
-        );
+        assert_matches!(world.last_event(single_attempt).1, EventKind::Failed(fault) if fault.failure == Failure::Server(ServerError::OutOfMemory));
         world.server.is_out_of_memory = false;
         world.run(ms(1_000));
         assert!(world.is_held(waiter));
@@ -699,9 +690,6 @@ fn rule_s7_failed_renewals_do_not_end_a_lock_before_its_give_up_time() {
             .filter(|(.., kind)| matches!(kind, EventKind::RenewalFailed(_)));
         assert!((3..60).contains(&failed.count()));
         world.run(ms(300));
-        assert!(
-            matches!(world.last_event(id).1, EventKind::Lost { .. }),
-            "{error}"
-        );
+        assert_matches!(world.last_event(id).1, EventKind::Lost { .. }, "{error}");
     }
 }

@@ -2,6 +2,7 @@
 //! result is `TimedOut`. If the server has a problem, the result is `Failed`, and all local waiters
 //! for the lock report the same failure.
 
+use core::assert_matches;
 use core::time::Duration;
 
 use super::server::Server;
@@ -81,10 +82,7 @@ fn rule_s10_timeout_right_after_the_limit_of_a_local_holder_still_names_it() {
         let queued_request = acquire(&mut world, None, wait);
 
         world.run_until(began + lost_after);
-        assert!(matches!(
-            world.last_event(held_lock).1,
-            EventKind::Lost { .. }
-        ));
+        assert_matches!(world.last_event(held_lock).1, EventKind::Lost { .. });
         world.drop_guard(held_lock);
         world.run(ms(10));
         let holder = Holder::labelled("me", None);
@@ -105,10 +103,7 @@ fn rule_s10_waiter_gets_an_error_if_the_server_does_not_reply() {
     world.release(held_lock);
     world.run(ms(1_000));
     let event = world.last_event(queued_request).1;
-    assert!(
-        matches!(event, EventKind::Failed(fault) if fault.failure == Failure::NoReply),
-        "{event:?}"
-    );
+    assert_matches!(event, EventKind::Failed(fault) if fault.failure == Failure::NoReply);
 }
 
 #[test]
@@ -147,10 +142,8 @@ fn rule_s10_all_waiters_for_a_lock_report_the_same_outage() {
             world.run(ms(2_000));
             let events = ids.map(|id| world.last_event(id).1.clone());
             for event in &events {
-                assert!(
-                    matches!(event, EventKind::Failed(fault) if fault.failure == expected),
-                    "{expected:?}: {events:?}"
-                );
+                assert_matches!(event, EventKind::Failed(fault) if fault.failure == expected,
+                    "{expected:?}: {events:?}");
             }
             assert!(events.iter().all(|event| *event == events[0]), "{events:?}");
         }

@@ -1,5 +1,6 @@
 //! Tests for the rules S9 and S10: waiting for a lock, and the local queue of the process.
 
+use core::assert_matches;
 use core::time::Duration;
 use std::vec::Vec;
 
@@ -59,9 +60,7 @@ fn rule_s9_unanswered_try_acquire_fails_and_is_cleaned_up() {
     world.run(ms(100));
     world.loses_replies = false;
     world.disconnect();
-    assert!(
-        matches!(world.last_event(id).1, EventKind::Failed(fault) if fault.failure == Failure::Connection(ConnectionFault::Closed))
-    );
+    assert_matches!(world.last_event(id).1, EventKind::Failed(fault) if fault.failure == Failure::Connection(ConnectionFault::Closed));
     world.run(ms(100));
     assert_eq!(world.stored_token("a"), None);
     assert_eq!(attempt_times(&world).len(), 1);
@@ -101,9 +100,7 @@ fn rule_s9_try_acquire_fails_at_the_connect_timeout_if_connecting_hangs() {
     world.run(ms(4_999));
     assert!(world.events_of(id).is_empty());
     world.run(ms(2));
-    assert!(
-        matches!(world.last_event(id).1, EventKind::Failed(fault) if fault.failure == Failure::Connection(ConnectionFault::ConnectTimedOut))
-    );
+    assert_matches!(world.last_event(id).1, EventKind::Failed(fault) if fault.failure == Failure::Connection(ConnectionFault::ConnectTimedOut));
 }
 
 #[test]
@@ -260,9 +257,7 @@ fn rule_s9_lock_is_released_if_the_acquire_and_renewal_replies_are_both_late() {
     world.drive();
     world.pause(ms(800));
     world.drive();
-    assert!(
-        matches!(world.last_event(id).1, EventKind::Failed(fault) if fault.failure == Failure::SlowReplies)
-    );
+    assert_matches!(world.last_event(id).1, EventKind::Failed(fault) if fault.failure == Failure::SlowReplies);
     world.run(ms(10));
     assert_eq!(world.stored_token("a"), None);
 }
@@ -368,7 +363,7 @@ fn next_local_waiter_tries_as_soon_as_the_lock_is_lost() {
     let second = world.acquire("a", timing(ms(3_000)), Wait::Forever);
     world.server.keys.clear();
     world.run(ms(700));
-    assert!(matches!(world.last_event(first).1, EventKind::Lost { .. }));
+    assert_matches!(world.last_event(first).1, EventKind::Lost { .. });
     assert!(world.is_held(second));
 }
 
@@ -385,10 +380,7 @@ fn lock_acquired_after_a_loss_is_renewed_on_schedule() {
             world.server.keys.clear();
             world.run(ms(1_000));
         }
-        assert!(matches!(
-            world.last_event(lost_lock).1,
-            EventKind::Lost { .. }
-        ));
+        assert_matches!(world.last_event(lost_lock).1, EventKind::Lost { .. });
         world.drop_guard(lost_lock);
         world.run(ms(100));
         let next_lock = world.acquire_and_assert_held("a", timing(ms(3_000)));
@@ -464,10 +456,7 @@ fn successful_try_acquire_overtakes_the_local_queue() {
     // The other requests send nothing while this process holds the lock.
     assert_eq!(world.server.log.len(), log_len);
     let second_try = world.acquire("a", timing(ms(30_000)), Wait::Now);
-    assert!(matches!(
-        world.last_event(second_try).1,
-        EventKind::HeldByOther(_)
-    ));
+    assert_matches!(world.last_event(second_try).1, EventKind::HeldByOther(_));
     world.release(single_attempt);
     world.run(ms(3));
     assert!(world.is_held(first) && !world.is_held(second));
@@ -502,9 +491,7 @@ fn rule_s10_temporary_error_is_reported_only_when_the_wait_times_out() {
     let waiter = world.acquire("a", timing(ms(3_000)), Wait::Forever);
     let short_waiter = world.acquire("b", timing(ms(3_000)), Wait::For(ms(200)));
     world.run(ms(300));
-    assert!(
-        matches!(world.last_event(short_waiter).1, EventKind::Failed(fault) if fault.failure == Failure::Server(ServerError::Loading))
-    );
+    assert_matches!(world.last_event(short_waiter).1, EventKind::Failed(fault) if fault.failure == Failure::Server(ServerError::Loading));
     world.server.command_error = None;
     world.run(ms(500));
     assert!(world.is_held(waiter));
@@ -633,9 +620,7 @@ fn close_ends_all_requests_and_locks_within_one_lease() {
             && is_closed(world.last_event(waiter).1)
             && is_closed(world.last_event(request_after_close).1)
     );
-    assert!(
-        matches!(world.last_event(held_lock).1, EventKind::Lost { lost, .. } if lost.cause == crate::lease::Cause::Closed)
-    );
+    assert_matches!(world.last_event(held_lock).1, EventKind::Lost { lost, .. } if lost.cause == crate::lease::Cause::Closed);
     world.run(ms(10));
     assert_eq!(
         world.last_event(releasing_lock).1,

@@ -1,5 +1,6 @@
 //! A simulation of one client, a network and a server in virtual time.
 
+use core::assert_matches;
 use core::time::Duration;
 use std::collections::VecDeque;
 use std::string::String;
@@ -361,10 +362,7 @@ impl World {
                 let unnecessary_call_at = self.now + self.rng.duration_up_to(time_left);
                 self.client.handle_timeout(unnecessary_call_at);
                 self.client.handle_timeout(unnecessary_call_at);
-                assert!(matches!(
-                    self.client.poll_output(unnecessary_call_at),
-                    Output::Idle
-                ));
+                assert_matches!(self.client.poll_output(unnecessary_call_at), Output::Idle);
             }
             self.now = self.now.max(next_event_at);
             self.drive();

@@ -1,5 +1,6 @@
 //! A task blocks one of four workers, as `Command::status` or diesel does, in a quiet service.
 
+use std::assert_matches;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -86,7 +87,7 @@ where
 
     let attempt = rival.request(held.name()).wait(LEASE * 3 / 2).acquire();
     stalls.assert_held(&held, &String::from_utf8_lossy(held.name()));
-    assert!(matches!(attempt, Err(Error::Taken { .. })), "{attempt:?}");
+    assert_matches!(attempt, Err(Error::Taken { .. }));
 }
 
 fn check_all_shapes(url: &str) {

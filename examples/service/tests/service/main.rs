@@ -6,6 +6,7 @@ mod blocked_worker;
 mod payments;
 mod replica;
 
+use std::assert_matches;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock, Weak};
@@ -110,7 +111,7 @@ fn shipments_and_leaders_never_overlap_and_no_restart_cuts_off_a_shipment() {
     for (order, status) in responses {
         match status {
             200 => assert!(shipped.contains(&order.to_string()), "order {order}"),
-            _ => assert!(matches!(status, 409 | 503), "{status}: {ended:?}"),
+            _ => assert_matches!(status, 409 | 503, "{status}: {ended:?}"),
         }
     }
 }

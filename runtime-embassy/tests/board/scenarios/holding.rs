@@ -1,5 +1,6 @@
 //! Renewals, hold times and `run`.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Instant;
@@ -54,7 +55,7 @@ fn unrenewed_lock_reports_its_loss_before_the_lease_ends() -> Outcome {
             !lock.is_held()
         })
         .await;
-        assert!(matches!(lock.lost().await, Cause::Expired { .. }));
+        assert_matches!(lock.lost().await, Cause::Expired { .. });
         assert_in_time!(rig.redis().exists("lock:a")?);
         assert_in_time!(limited.lost().await == Cause::MaxHold);
         Ok(())

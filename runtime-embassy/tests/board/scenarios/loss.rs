@@ -1,5 +1,6 @@
 //! Lost locks, and how their holders learn of the loss.
 
+use std::assert_matches;
 use std::future::pending;
 
 use embassy_futures::join::join_array;
@@ -33,7 +34,7 @@ fn deleted_key_is_reported_to_the_holder() -> Outcome {
                 }
                 let released = lock.release().await;
                 assert_in_time!(released != Ok(false));
-                assert!(matches!(released, Err(Error::Lost(_))), "{command}");
+                assert_matches!(released, Err(Error::Lost(_)), "{command}");
                 assert_eq!(redis.del("lock:a")?, cause == Cause::Replaced);
             }
         }

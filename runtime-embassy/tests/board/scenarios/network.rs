@@ -1,5 +1,6 @@
 //! Connections that are cut, silent, slow or refused.
 
+use std::assert_matches;
 use std::time::Instant;
 
 use embassy_futures::join::join;
@@ -96,7 +97,7 @@ fn holder_learns_of_a_long_outage_before_its_key_expires() -> Outcome {
         let (locks, timing) = (rig.locks("board"), LeaseConfig::new(SHORT).min_hold(HOUR));
         let lock = locks.lock("a").timing(timing).acquire().await?;
         rig.is_unplugged.set(true);
-        assert!(matches!(lock.lost().await, Cause::Expired { .. }));
+        assert_matches!(lock.lost().await, Cause::Expired { .. });
         assert_in_time!(rig.redis().exists("lock:a")?);
         drop(lock);
         rig.until_no_key_is_left().await;
@@ -132,7 +133,7 @@ fn unanswered_try_acquire_fails_and_leaves_no_lock_behind() -> Outcome {
         settle(locks).await?;
         rig.proxy.hold(Side::ToClient);
         let tried = ask(locks, PLAIN).wait(Wait::Now).acquire().await;
-        assert!(matches!(tried, Err(Error::Failed(_))), "{tried:?}");
+        assert_matches!(tried, Err(Error::Failed(_)));
         rig.proxy.release(Side::ToClient);
         rig.until_no_key_is_left().await;
         Ok(())
@@ -159,7 +160,7 @@ fn request_made_before_the_server_starts_is_granted_once_it_runs() -> Outcome {
         let patient = rig.tasks.spawn(ask(locks, PLAIN).acquire());
         for wait in [Wait::Now, Wait::For(SOON)] {
             let error = locks.lock("b").wait(wait).acquire().await.unwrap_err();
-            assert!(matches!(error, Error::Failed(report) if report.failure.is_temporary()));
+            assert_matches!(error, Error::Failed(report) if report.failure.is_temporary());
         }
         rig.proxy.refuse(false);
         release([patient.await?]).await?;

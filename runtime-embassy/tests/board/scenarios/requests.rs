@@ -1,5 +1,6 @@
 //! Tries, waits and refusals.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
@@ -182,7 +183,7 @@ fn invalid_names_and_options_are_refused() -> Outcome {
         ];
         for request in requests.into_iter().chain(wrong.map(|it| ask(locks, it))) {
             let result = request.acquire().await;
-            assert!(matches!(result, Err(Error::Invalid(_))), "{request:?}");
+            assert_matches!(result, Err(Error::Invalid(_)), "{request:?}");
         }
         assert!(Names::new("{", "a").is_err() && Names::new("lock:", &"a".repeat(200)).is_err());
         Ok(())

@@ -1,5 +1,7 @@
 //! Servers that restart, refuse commands, or need a login.
 
+use std::assert_matches;
+
 use tenure_core::error::{ConnectionFault, ServerError};
 use tenure_embassy::{Cause, Failure, LeaseConfig};
 use tenure_support::servers::redis::faults::ServerFault;
@@ -100,7 +102,7 @@ fn lock_is_lost_when_the_server_refuses_its_renewals() -> Outcome {
     on_board(async |rig| {
         let lock = rig.locks("board").lock("a").lease(SHORT).acquire().await?;
         ServerFault::NoReplicas.enter(&rig.server.borrow())?;
-        assert!(matches!(lock.lost().await, Cause::Expired { .. }));
+        assert_matches!(lock.lost().await, Cause::Expired { .. });
         assert_in_time!(rig.redis().exists("lock:a")?);
         Ok(())
     })

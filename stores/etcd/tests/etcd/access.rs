@@ -1,5 +1,6 @@
 //! Certificates, passwords and roles.
 
+use std::assert_matches;
 use std::thread;
 use std::time::Duration;
 
@@ -118,24 +119,24 @@ fn check_role(server: Server) {
     assert!(first.force_release("job").unwrap().is_some());
 
     let error = error_of(&format!("{url}?prefix=other:"));
-    assert!(matches!(error, Error::Denied(_)), "{error}");
+    assert_matches!(error, Error::Denied(_));
 
     let read_only = "--user=root:unused role grant-permission locks --prefix=true read other:";
     server.ctl(&Vec::from_iter(read_only.split(' ')));
     let error = error_of(&format!("{url}?prefix=other:"));
-    assert!(matches!(error, Error::Denied(_)), "{error}");
+    assert_matches!(error, Error::Denied(_));
 }
 
 #[test]
 fn wrong_etcd_password_is_reported_but_not_shown() {
     let server = server_with_users(&[]);
     let error = error_of(&format!("etcd://app:hunter2@{}", server.address));
-    assert!(matches!(error, Error::Denied(_)), "{error}");
+    assert_matches!(error, Error::Denied(_));
     assert!(error.to_string().contains("password"), "{error}");
     assert!(!format!("{error} {error:?}").contains("hunter2"));
 
     let error = error_of(&server.url());
-    assert!(matches!(error, Error::Denied(_)), "{error}");
+    assert_matches!(error, Error::Denied(_));
 }
 
 #[test]

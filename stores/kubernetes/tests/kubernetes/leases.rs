@@ -1,5 +1,6 @@
 //! What Tenure writes into Leases, and when they go away.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use tenure_blocking::Error;
@@ -135,10 +136,7 @@ fn rule_s27_waiter_applies_neither_its_own_lease_nor_its_wall_clock() {
     for name in ["ours", "theirs"] {
         let request = locks.request(name).lease(Duration::from_secs(2));
         let error = request.wait(SHORT).acquire().unwrap_err();
-        assert!(
-            matches!(error, Error::Taken { .. } | Error::Unavailable(_)),
-            "{error}"
-        );
+        assert_matches!(error, Error::Taken { .. } | Error::Unavailable(_));
     }
 }
 

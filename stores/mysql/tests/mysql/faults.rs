@@ -1,5 +1,6 @@
 //! Tests of locks and error messages when the server or the connection fails.
 
+use std::assert_matches;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,7 @@ fn lock_survives_a_server_that_is_killed_and_restarted() {
             .wait(Duration::from_millis(500))
             .acquire();
         let error = error.unwrap_err();
-        assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+        assert_matches!(error, Error::Unavailable(_));
         assert_contains(&error, "check that the server is running");
         server.restart();
         assert_can_lock(&theirs);
@@ -53,7 +54,7 @@ fn unanswered_attempt_on_a_frozen_server_leaves_no_lock_behind() {
         assert_can_lock(&ours);
         server.freeze(true);
         let error = ours.try_acquire("a").unwrap_err();
-        assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+        assert_matches!(error, Error::Unavailable(_));
         assert_contains(&error, "no reply within");
         server.freeze(false);
         // The server may still execute the attempt. The client then cleans it up.
@@ -193,7 +194,7 @@ fn user_needs_only_row_privileges_on_existing_tables() {
     on_both(|server| {
         let restricted = connect_as_new_user(server, "select, insert, update, delete");
         let error = restricted.ready().unwrap_err();
-        assert!(matches!(error, Error::Denied(_)), "{error:?}");
+        assert_matches!(error, Error::Denied(_));
         assert_contains(&error, "create");
         for table in ["locks", "holders", "queue", "results", "transactions"] {
             assert_contains(&error, &format!("tenure_{table}"));
@@ -203,7 +204,7 @@ fn user_needs_only_row_privileges_on_existing_tables() {
         server.sql("revoke insert on tenure.* from app");
         let locks = server.connect_by(&server.url_of("app", "tenure"));
         let error = locks.acquire("a").unwrap_err();
-        assert!(matches!(error, Error::Denied(_)), "{error:?}");
+        assert_matches!(error, Error::Denied(_));
         assert_contains(&error, "grant this user");
     });
 }
@@ -431,7 +432,7 @@ fn locked_account_is_denied() {
     on_both(|server| {
         server.sql("create user app account lock");
         let locks = server.connect_by(&server.url_of("app", "tenure"));
-        assert!(matches!(locks.ready(), Err(Error::Denied(_))));
+        assert_matches!(locks.ready(), Err(Error::Denied(_)));
     });
 }
 

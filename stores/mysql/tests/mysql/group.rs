@@ -1,5 +1,6 @@
 //! Tests on two nodes of Group Replication. `cargo xtask verify failovers` runs them.
 
+use std::assert_matches;
 use std::thread;
 use std::time::Duration;
 
@@ -99,10 +100,7 @@ fn switch_to_a_lagging_primary(consistency: &str) {
         for lock in [&first, &second, &plain] {
             wait_until("the lock is renewed", || lock.renew_now().is_ok());
         }
-        assert!(matches!(
-            permit(&moves).try_acquire(),
-            Err(Error::Taken { .. })
-        ));
+        assert_matches!(permit(&moves).try_acquire(), Err(Error::Taken { .. }));
     });
 }
 

@@ -1,5 +1,6 @@
 //! Errors in the middle of a message. A relay in front of MariaDB decides where they strike.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -116,7 +117,7 @@ fn rule_s5_outcome_of_a_forced_release_is_unknown_after_a_late_error() {
         let was_unsent = !is_free && matches!(error, Error::Unavailable(_));
         assert_in_time!(!was_unsent, "{error}");
         assert!(is_free, "{error}");
-        assert!(matches!(error, Error::OutcomeUnknown(_)), "{error}");
+        assert_matches!(error, Error::OutcomeUnknown(_));
         error
     };
 

@@ -1,5 +1,6 @@
 //! Faults that users of other lock libraries have reported.
 
+use std::assert_matches;
 use std::env;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -100,7 +101,7 @@ fn missing_privilege_is_named() {
     let server = Oracle::start_stand_in();
     server.ask("set revoked=yes");
     let error = connect(&server.url()).try_acquire("a").unwrap_err();
-    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    assert_matches!(error, Error::Denied(_));
     assert!(error.to_string().contains("grant execute on sys.dbms_lock"));
 }
 

@@ -1,5 +1,6 @@
 //! Logins, TLS, and servers that must be refused.
 
+use std::assert_matches;
 use std::io::{self, Write as _};
 use std::net::TcpListener;
 use std::thread;
@@ -43,9 +44,9 @@ fn failed_connections_say_what_to_do() {
     let server = Oracle::start_stand_in();
     let url = server.url();
     let error = failure(&url.replace("secret", "secret2"), "check the user");
-    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    assert_matches!(error, Error::Denied(_));
     let error = failure(&url.replace(":secret", ""), "add a user and a password");
-    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert_matches!(error, Error::Misconfigured(_));
     failure("memory:", "no Oracle database");
     server.ask("set database_role=PHYSICAL STANDBY");
     assert!(failure(&url, "connect to the primary").is_retryable());
@@ -99,6 +100,6 @@ fn tls_checks_the_authority_and_the_name() {
         (url + "/missing", "ewallet.pem"),
     ] {
         let error = failure(&url, expected);
-        assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+        assert_matches!(error, Error::Misconfigured(_));
     }
 }

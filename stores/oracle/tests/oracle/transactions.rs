@@ -1,5 +1,6 @@
 //! Transaction locks.
 
+use std::assert_matches;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -62,10 +63,8 @@ fn lock_waits_and_a_deadlock_is_an_error() {
         threads.map(|thread| thread.join().unwrap())
     });
     let errors = Vec::from_iter(results.into_iter().filter_map(Result::err));
-    assert!(
-        matches!(&errors[..], [error] if error.to_string().contains("ORA-20060")),
-        "{errors:?}"
-    );
+    assert_matches!(&errors[..], [error] if error.to_string().contains("ORA-20060"),
+        "{errors:?}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests of batches with commands of all kinds, which are passed directly to the engine.
 
+use std::assert_matches;
 use std::thread;
 use std::time::Duration;
 
@@ -335,7 +336,7 @@ fn rule_s20_single_attempt_that_loses_a_race_is_refused() {
                 ..request.acquire()
             };
             let reply = lose_race(&database, &mut engine, attempt);
-            assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
+            assert_matches!(reply, Reply::Refused(_));
         }
     }
 }
@@ -357,7 +358,7 @@ fn rule_s3_single_renewal_leaves_the_token_of_the_next_holder() {
     let request = Request::new("0", Kind::Plain, 1);
     assert_eq!(execute(&mut engine, &[request.acquire()]), [GRANTED]);
     let reply = lose_race(&database, &mut engine, request.renew());
-    assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
+    assert_matches!(reply, Reply::Refused(_));
 }
 
 #[test]
@@ -413,7 +414,7 @@ fn single_commands_use_short_statements_and_keep_the_fence() {
     admin.run("begin; select 1 from tenure_locks for update");
     for attempt in [other.acquire(), other.acquire_above(0)] {
         let replies = execute(&mut engine, &[attempt]);
-        assert!(matches!(replies[0], Reply::Refused(_)), "{replies:?}");
+        assert_matches!(replies[0], Reply::Refused(_), "{replies:?}");
     }
     admin.run("rollback");
 

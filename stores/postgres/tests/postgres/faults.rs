@@ -1,5 +1,6 @@
 //! Tests that the client survives server faults, or reports them with advice on what to do.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -42,7 +43,7 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
     let held = locks.request("a").lease(LONG).acquire().unwrap();
     server.kill();
     let error = locks.try_acquire("b").unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
     assert_error(&error, true, "that the server is running");
     let waiting = spawn_waiter(&locks, "b");
     server.restart();
@@ -57,7 +58,7 @@ fn rule_s7_lock_survives_a_server_that_is_killed_and_restarted() {
         .unwrap();
     server.kill();
     let lost = held.lost_timeout(LONG).expect("nothing renews it");
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
     server.restart();
 }
 
@@ -91,7 +92,7 @@ fn rule_s1_lock_is_lost_when_the_server_is_frozen_for_longer_than_the_lease() {
     let held = locks.request("a").lease(lease).acquire().unwrap();
     server.freeze(true);
     let lost = held.lost_timeout(LONG).expect("nothing renews it");
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
     assert!(!held.is_held() && began.elapsed() >= lease / 2);
     server.freeze(false);
     drop(held);
@@ -162,7 +163,7 @@ fn rule_s10_row_locked_by_another_program_does_not_delay_other_locks() {
         let request = locks.request("a");
         let request = if fair { request.fair() } else { request };
         let error = request.try_acquire().unwrap_err();
-        assert!(matches!(error, Error::Unavailable(_)), "{error}");
+        assert_matches!(error, Error::Unavailable(_));
         assert_error(&error, true, "end the transaction");
     }
     let error = stuck.renew_now().unwrap_err();
@@ -216,7 +217,7 @@ fn rule_s10_client_waits_until_a_read_only_server_accepts_writes() {
     };
     let error = url.connect_with(FAST_RECONNECT).unwrap_err();
     assert_error(&error, true, "connect to the primary");
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
 }
 
 #[test]
@@ -235,7 +236,7 @@ fn rule_s10_error_for_missing_privileges_says_what_to_do() {
         let parameters = format!("{FAST_RECONNECT}&reply_timeout=30s");
         let tried = connect(url, &parameters).and_then(|locks| locks.acquire("a").map(drop));
         let error = tried.unwrap_err();
-        assert!(matches!(error, Error::Denied(_)), "{error}");
+        assert_matches!(error, Error::Denied(_));
         assert_error(&error, false, expected);
         assert!(!error.to_string().contains("wr0ng"), "{error}");
     };
@@ -266,7 +267,7 @@ fn rule_s10_error_for_a_wrong_address_says_what_to_check() {
     let server = Server::shared();
     let misconfigured = |url: &str, expected: &str| {
         let error = connect(url, FAST_RECONNECT).unwrap_err();
-        assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+        assert_matches!(error, Error::Misconfigured(_));
         assert_error(&error, false, expected);
     };
     let missing = Database {
@@ -276,7 +277,7 @@ fn rule_s10_error_for_a_wrong_address_says_what_to_check() {
     misconfigured(&missing.url(), "check the name of the database");
     misconfigured("redis://localhost", "no PostgreSQL database");
     let error = connect("postgres://me@127.0.0.1:1/there", FAST_RECONNECT).unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
     assert_error(&error, true, "check the host and the port");
 }
 

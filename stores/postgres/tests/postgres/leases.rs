@@ -1,5 +1,6 @@
 //! Tests of locks that are stored in a table, on a real server.
 
+use std::assert_matches;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -62,7 +63,7 @@ fn rule_s14_fences_grow_across_clients_and_respect_fence_above() {
             let request = clients[1].request("a").fence_above(floor);
             let request = if fair { request.fair() } else { request };
             let error = request.acquire().unwrap_err();
-            assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+            assert_matches!(error, Error::Misconfigured(_));
             assert!(!is_held(&clients[0], "a"), "nothing was granted");
         }
     }

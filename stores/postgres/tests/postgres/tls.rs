@@ -1,5 +1,7 @@
 //! Tests that the server's certificate is verified with `require`, `verify-ca` and `verify-full`.
 
+use std::assert_matches;
+
 use rcgen::{CertificateParams, KeyPair};
 use tenure_blocking::Error;
 use tenure_support::servers::postgres::{Server, connect, new_folder, write_private};
@@ -50,7 +52,7 @@ fn rule_s10_server_with_an_invalid_certificate_is_refused() {
                 .into_iter()
                 .chain([connect_to("localhost", &format!("sslmode={mode}")).unwrap_err()])
         {
-            assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+            assert_matches!(error, Error::Misconfigured(_));
             assert!(error.to_string().contains("certificate"), "{error}");
         }
     }

@@ -1,5 +1,6 @@
 //! Locks that belong to a transaction of the caller.
 
+use std::assert_matches;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
@@ -227,7 +228,7 @@ fn once_commits_its_record_together_with_the_effect() {
                         Err(error) => {
                             let code = error.downcast_ref().and_then(tokio_postgres::Error::code);
                             assert_eq!(code, Some(&SqlState::T_R_SERIALIZATION_FAILURE));
-                            assert!(matches!(level, IsolationLevel::RepeatableRead));
+                            assert_matches!(level, IsolationLevel::RepeatableRead);
                         }
                     }
                 }

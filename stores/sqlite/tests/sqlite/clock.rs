@@ -1,5 +1,6 @@
 //! Tests of changes to the wall clock, in simulated time.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -111,10 +112,8 @@ fn rule_s12_clock_change_is_reported_and_the_lock_is_kept() {
                 .shift(if expected == "back by" { -by } else { by });
             fixture.world.sleep(LEASE * 3).await;
             let steps = recorded.steps();
-            assert!(
-                matches!(&steps[..], [step] if step.contains(expected)),
-                "{steps:?}"
-            );
+            assert_matches!(&steps[..], [step] if step.contains(expected),
+                "{steps:?}");
             assert!(lock.is_held());
             // Renewals use the new time, so the lock is still taken, and for at most one lease.
             let (others, ..) = fixture.client().await;
@@ -168,10 +167,7 @@ fn rule_s14_fences_grow_even_if_the_clock_is_set_back() {
         // A counter that is more than a day ahead of the clock is an error.
         fixture.wall.shift(-90_000_000_000);
         let refused = locks.lock("a").fenced().try_acquire().await;
-        assert!(
-            matches!(refused, Err(Error::Misconfigured(_))),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(Error::Misconfigured(_)));
     });
 }
 
@@ -258,7 +254,7 @@ fn rule_s19_full_queue_refuses_a_waiter_from_another_process() {
         });
         fixture.world.sleep(Duration::from_secs(1)).await;
         let refused = clients[2].lock("a").max_waiters(1).acquire().await;
-        assert!(matches!(refused, Err(Error::QueueFull)), "{refused:?}");
+        assert_matches!(refused, Err(Error::QueueFull));
         held.release().await.unwrap();
         fixture.world.sleep(Duration::from_secs(1)).await;
         assert!(*waiting.lock().unwrap());

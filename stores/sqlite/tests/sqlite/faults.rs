@@ -1,6 +1,7 @@
 //! Tests that the client waits out temporary problems with the file, and reports permanent ones
 //! with advice on what to do.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::channel;
@@ -75,7 +76,7 @@ fn rule_s10_error_for_an_unusable_path_says_what_to_do() {
     ] {
         let error = connect(&path_of(name)).unwrap_err();
         let text = error.to_string();
-        assert!(matches!(error, Error::Misconfigured(_)), "{name}: {text}");
+        assert_matches!(error, Error::Misconfigured(_), "{name}: {text}");
         assert!(text.contains(expected), "{name}: {text}");
     }
     // The other program's database is unchanged.
@@ -136,7 +137,7 @@ fn rule_s10_try_acquire_reports_a_locked_file_as_unavailable() {
     locks.ready().unwrap();
     let other = lock_file(&path);
     let error = locks.try_acquire("a").unwrap_err();
-    assert!(matches!(&error, Error::Unavailable(_)), "{error}");
+    assert_matches!(&error, Error::Unavailable(_));
     assert!(
         error.to_string().contains("locked by another program"),
         "{error}"
@@ -160,7 +161,7 @@ fn rule_s9_waiter_gets_the_lock_when_the_file_is_unlocked() {
     // Several attempts fail during this wait.
     let request = locks.request("b").wait(Duration::from_millis(100));
     let error = request.acquire().unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
     assert!(!waiting.is_finished());
     unlock(&other);
     assert!(waiting.join().unwrap().unwrap());
@@ -193,7 +194,7 @@ fn rule_s1_loss_is_reported_on_time_while_the_file_is_locked() {
     let lock = locks.request("a").lease(lease).acquire().unwrap();
     let other = lock_file(&path);
     let lost = lock.lost_timeout(LONG).expect("nothing was renewed");
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
     assert!(!lock.is_held());
     assert!(began.elapsed() >= lease / 2);
     unlock(&other);
@@ -258,7 +259,7 @@ fn rule_s10_damaged_file_is_reported() {
     bytes[100..].fill(0xff);
     fs::write(&path, bytes).unwrap();
     let error = connect(&path).unwrap_err();
-    assert!(matches!(error, Error::Misconfigured(_)), "{error}");
+    assert_matches!(error, Error::Misconfigured(_));
     assert!(error.to_string().contains("damaged"), "{error}");
 }
 
@@ -335,7 +336,7 @@ fn rule_s9_wait_times_out_while_the_file_is_locked() {
     });
     // The file stays locked until the request has ended.
     let error = ended.recv_timeout(LONG).unwrap();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
     unlock(&other);
 }
 

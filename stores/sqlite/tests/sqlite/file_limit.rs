@@ -1,5 +1,6 @@
 //! Tests a client in a process that has too many open files.
 
+use std::assert_matches;
 use std::fs::File;
 use std::process::Command;
 use std::time::Duration;
@@ -43,7 +44,7 @@ async fn wait_with_free_descriptors(free: usize) {
     let waiter = tokio::spawn(locks.lock("a").wait(Duration::from_mins(1)).acquire());
     tokio::spawn(driver);
     let error = locks.try_acquire("b").await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert_matches!(error, Error::Unavailable(_));
     assert!(error.to_string().contains("ulimit -n"), "{error}");
 
     drop(files);

@@ -1,5 +1,6 @@
 //! Transaction locks, and locks that other programs take with their own SQL.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -65,10 +66,10 @@ async fn locks_exclude_those_of_the_dotnet_library() {
         assert!(!try_lock(&mut transaction, name).await.succeeded());
         lock.release().await.unwrap();
         assert_eq!(get_applock(&mut dotnet, theirs).await, 0);
-        assert!(matches!(
+        assert_matches!(
             locks.try_acquire(name).await,
             Err(tenure_client::Error::Taken { .. })
-        ));
+        );
         assert!(!try_lock(&mut transaction, name).await.succeeded());
     }
 }
@@ -159,7 +160,7 @@ async fn wait_is_repeated_after_a_timeout_but_an_error_is_no_grant() {
     let mut client = begin(&server).await;
     server.fail_next_lock(0, Some(17750));
     let locked = lock(&mut client, "a").await;
-    assert!(matches!(locked, Err(Error::Driver(error)) if error.code() == Some(17750)));
+    assert_matches!(locked, Err(Error::Driver(error)) if error.code() == Some(17750));
     server.fail_next_lock(-1, None);
     lock(&mut client, "a").await.unwrap();
     assert!(is_taken(&connect(&server.url()), "a"));

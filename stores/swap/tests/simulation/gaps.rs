@@ -1,5 +1,6 @@
 //! What the gaps for a late holder cost the requests of the real client.
 
+use std::assert_matches;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -80,7 +81,7 @@ fn wait_for_a_taken_lock_ends_in_time_and_leaves_nothing_to_clean_up() {
             locks.try_acquire("other").await.map(drop).unwrap();
             world.sleep(start - world.now()).await;
             let result = locks.lock("job").fair().wait(secs(1)).acquire().await;
-            assert!(matches!(result, Err(Error::Taken { .. })), "{result:?}");
+            assert_matches!(result, Err(Error::Taken { .. }));
             locks.close().await;
             assert!(world.now() < start + ms(1_100), "{start:?}");
         });

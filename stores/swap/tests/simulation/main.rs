@@ -6,6 +6,7 @@ mod rivals;
 mod slow;
 mod store;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::StoreFault;
@@ -457,7 +458,7 @@ fn rule_s8_holder_learns_of_a_forced_release() {
         world.sleep(ms(100)).await;
         assert!(holder.is_watching());
         let removed = Process::new(&server).run(FORCE_RELEASE).await;
-        assert!(matches!(removed, Ok(Output::Bytes(Some(_)))));
+        assert_matches!(removed, Ok(Output::Bytes(Some(_))));
         world.sleep(ms(10)).await;
         assert!(holder.is_woken());
         let Ok(Reply::Refused(state)) = holder.execute(Action::Read { attempt: 1 }).await else {

@@ -1,5 +1,6 @@
 //! Dropped guards and futures, abandoned locks, and closed clients.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Cause, Error, Wait};
@@ -199,9 +200,9 @@ async fn closing_a_client_ends_its_locks_and_refuses_new_requests(test: TestCont
     let ((), lost) = tokio::join!(closing, losing);
     lost?;
     let refused = client.try_acquire(&name, test.options()).await;
-    assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
+    assert_matches!(refused, Err(Error::Closed));
     let refused = client.acquire(&name, test.options()).await;
-    assert!(matches!(refused, Err(Error::Closed)), "{refused:?}");
+    assert_matches!(refused, Err(Error::Closed));
     // Closing again has no effect.
     client.close().await;
     Ok(())
@@ -222,7 +223,7 @@ async fn closing_a_client_ends_its_waiting_requests(test: TestContext) -> Outcom
         client.close().await;
     };
     let (waited, ()) = tokio::join!(waiting, closing);
-    assert!(matches!(waited, Err(Error::Closed)), "{waited:?}");
+    assert_matches!(waited, Err(Error::Closed));
     Ok(())
 }
 
@@ -265,10 +266,10 @@ async fn the_guard_keeps_its_client_alive(test: TestContext) -> Outcome {
     let _connection = a.into_link();
     test.sleep(LEASE * 3 / 2).await;
     guard.held().check()?;
-    assert!(matches!(
+    assert_matches!(
         b.try_acquire(&name, test.options()).await?,
         TestAttempt::Held(_)
-    ));
+    );
     assert_in_time!(guard.release().await?.confirmed);
     assert_in_time!(
         b.acquire(&name, test.options())
@@ -285,7 +286,7 @@ async fn rule_s6_request_that_timed_out_takes_no_lock_later(test: TestContext) -
     let name = test.name("n");
     test.put(&name, "somebody else's", Some(LEASE * 40))?;
     let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
-    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
+    assert_matches!(waited, Err(Error::Taken { .. }));
     test.delete(&name)?;
     test.sleep(LEASE).await;
     assert_eq!(test.read_key(&name)?, None);

@@ -1,5 +1,6 @@
 //! Fair locks, which are granted in order of arrival.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -58,10 +59,7 @@ async fn rule_s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) 
     let trying = async {
         wait_for_queue(&test, &a.locks(), &name).await;
         let tried = c.try_acquire(&name, fair(&test)).await?;
-        assert!(
-            matches!(tried, TestAttempt::Held(_)),
-            "it was granted twice"
-        );
+        assert_matches!(tried, TestAttempt::Held(_), "it was granted twice");
         let released = guard.release().await?;
         // The try must fail even if the waiter has not taken the lock yet.
         let tried = c.try_acquire(&name, fair(&test)).await?;
@@ -69,10 +67,7 @@ async fn rule_s19_fair_try_acquire_does_not_overtake_waiters(test: TestContext) 
     };
     let (guard, tried) = tokio::join!(waiting, trying);
     let (released, tried) = tried?;
-    assert!(
-        matches!(tried, TestAttempt::Held(_)),
-        "a try overtook the waiter"
-    );
+    assert_matches!(tried, TestAttempt::Held(_), "a try overtook the waiter");
     assert_in_time!(released.confirmed);
     assert_in_time!(guard?.release().await?.confirmed);
     let guard = c.acquire_free(&name, fair(&test)).await?;
@@ -138,8 +133,8 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
         a.acquire(&name, one()).await
     };
     let (waited, refused) = tokio::join!(waiting, another);
-    assert!(matches!(waited, Err(Error::Taken { .. })));
-    assert!(matches!(refused, Err(Error::QueueFull)));
+    assert_matches!(waited, Err(Error::Taken { .. }));
+    assert_matches!(refused, Err(Error::QueueFull));
     let waiting = b.acquire(&name, one());
     let others = async {
         // The request that has timed out may still be leaving the queue.
@@ -149,18 +144,15 @@ async fn rule_s19_fair_full_queue_refuses_another_waiter(test: TestContext) -> O
         let began = test.now();
         for _ in 0..3 {
             let refused = c.acquire(&name, one()).await;
-            assert!(matches!(refused, Err(Error::QueueFull)));
+            assert_matches!(refused, Err(Error::QueueFull));
         }
         assert_in_time!(test.now() - began < LONG);
         // A try reports the holder instead. Requests with a higher limit or without a limit can
         // still join.
-        assert!(matches!(
-            c.try_acquire(&name, one()).await?,
-            TestAttempt::Held(_)
-        ));
+        assert_matches!(c.try_acquire(&name, one()).await?, TestAttempt::Held(_));
         for options in [fair(&test).max_waiters(2), fair(&test)] {
             let ended = wait_briefly(&test, c, &name, options.wait(SOON)).await;
-            assert!(matches!(ended, Err(Error::Taken { .. })), "{ended:?}");
+            assert_matches!(ended, Err(Error::Taken { .. }));
         }
         guard.release().await.map_err(Error::from)
     };

@@ -1,5 +1,7 @@
 //! Fences, which increase from each holder to the next.
 
+use std::assert_matches;
+
 use tenure_client::{ConfigError, Error, Failure as ClientFailure, FenceFault, Reason};
 use tenure_support::assert_in_time;
 
@@ -155,12 +157,12 @@ async fn rule_s14_fence_above_refuses_a_value_far_in_the_future(test: TestContex
     let refused = client
         .acquire(&name, test.options().fence_above(1 << 53))
         .await;
-    assert!(matches!(
+    assert_matches!(
         refused,
         Err(Error::Misconfigured(Reason::Config(
             ConfigError::FenceAbove(_)
         )))
-    ));
+    );
     // The refused requests have left no key, and have not raised the counter.
     assert_eq!(test.token(&name), None);
     let (_guard, next) = acquire_fenced(&client, &test, &name).await?;

@@ -1,5 +1,6 @@
 //! Held locks: renewals, fixed leases, the maximum hold time, and `run`.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -33,10 +34,10 @@ async fn lock_is_renewed_until_it_is_released(test: TestContext) -> Outcome {
     for _ in 0..4 {
         test.sleep(LEASE / 2).await;
         guard.held().check()?;
-        assert!(matches!(
+        assert_matches!(
             b.try_acquire(&name, test.options()).await?,
             TestAttempt::Held(_)
-        ));
+        );
     }
     assert_in_time!(guard.release().await?.confirmed);
     Ok(())
@@ -95,7 +96,7 @@ async fn unrenewed_lock_reports_its_loss_before_the_lease_ends(test: TestContext
     assert!(!guard.held().is_held(), "it is held after its lease");
     let lost = test.lost(&guard).await?;
     let took = test.now() - began;
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
     if test.is_simulated() {
         assert!(
             took < lease,

@@ -1,5 +1,6 @@
 //! Lost locks, and how their holders learn of the loss.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Cause, Error, ReleaseError, Warning};
@@ -78,10 +79,7 @@ async fn key_that_becomes_a_list_is_reported_to_the_holder(test: TestContext) ->
     let guard = client.acquire_free(&name, test.options()).await?;
     test.make_list(&name)?;
     let released = guard.release().await;
-    assert!(
-        matches!(released, Err(ReleaseError::Lost(_))),
-        "{released:?}"
-    );
+    assert_matches!(released, Err(ReleaseError::Lost(_)));
     let found = client.inspect(&name).await?.ok_or("it was deleted")?;
     assert_eq!(found.warnings, [Warning::NotAString, Warning::NeverExpires]);
     assert_eq!(client.count("disconnected"), 0);
@@ -146,10 +144,7 @@ async fn rule_s8_releasing_a_lost_lock_returns_an_error(test: TestContext) -> Ou
     let guard = client.acquire_free(&name, test.options()).await?;
     test.put(&name, "somebody else's", Some(LEASE * 20))?;
     let released = guard.release().await;
-    assert!(
-        matches!(released, Err(ReleaseError::Lost(_))),
-        "{released:?}"
-    );
+    assert_matches!(released, Err(ReleaseError::Lost(_)));
     assert_eq!(test.token(&name), Some(b"somebody else's".to_vec()));
     test.delete(&name)
 }

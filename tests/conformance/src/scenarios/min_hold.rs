@@ -1,5 +1,6 @@
 //! The minimum hold time, and token rotation.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Error, RunError, Wait};
@@ -154,10 +155,10 @@ async fn rule_s6_release_after_the_minimum_hold_time_frees_the_lock_at_once(
         .await?;
     test.sleep(LEASE / 2).await;
     assert_in_time!(guard.release().await?.confirmed);
-    assert!(matches!(
+    assert_matches!(
         b.try_acquire(&name, test.options()).await?,
         TestAttempt::Acquired(_)
-    ));
+    );
     Ok(())
 }
 
@@ -170,10 +171,10 @@ async fn rule_s6_force_release_ends_the_minimum_hold_time(test: TestContext) -> 
     assert_in_time!(guard.release().await?.confirmed);
     let removed = b.force_release(&name).await?.ok_or("nothing")?;
     assert_eq!(removed.label.as_deref(), Some("a"));
-    assert!(matches!(
+    assert_matches!(
         b.try_acquire(&name, test.options()).await?,
         TestAttempt::Acquired(_)
-    ));
+    );
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! Connections that are cut, silent, slow or refused.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{
@@ -246,7 +247,7 @@ async fn rule_s1_holder_learns_of_a_long_outage_before_its_key_expires(
             test.is_taken(&name),
             "the key was gone before the loss was reported"
         );
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
         let window = guard.held().stop_window(&lost);
         assert!(window < LEASE / 3, "{window:?}");
         assert!(!guard.held().is_held());
@@ -273,7 +274,7 @@ async fn rule_s1_lock_is_lost_when_the_server_stays_unreachable(test: TestContex
     client.inject_fault(NetworkFault::Refused(true))?;
     client.inject_fault(NetworkFault::Cut)?;
     let lost = test.lost(&guard).await?;
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
     assert!(!guard.held().is_held());
     drop(guard);
     // `close` waits at most until the key has expired.
@@ -315,7 +316,7 @@ async fn rule_s9_unanswered_try_acquire_fails_and_leaves_no_lock_behind(
     let tried = client
         .try_acquire(&name, test.options().lease(LEASE * 40))
         .await;
-    assert!(matches!(tried, Err(Error::Unavailable(_))), "{tried:?}");
+    assert_matches!(tried, Err(Error::Unavailable(_)));
     client.inject_fault(NetworkFault::HoldReplies(false))?;
     test.wait_until_free(&name).await
 }
@@ -335,7 +336,7 @@ async fn rule_s9_no_lock_is_granted_when_replies_take_longer_than_the_lease(
     let waited = client.acquire(&name, test.short_lease()).await.map(drop);
     for outcome in [tried, waited] {
         let error = outcome.err().ok_or("it was granted")?;
-        assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+        assert_matches!(error, Error::Unavailable(_));
         assert!(error.to_string().contains("longer lease"), "{error}");
     }
     client.inject_fault(NetworkFault::Slow(Duration::from_millis(1)))?;
@@ -460,7 +461,7 @@ async fn rule_s10_server_that_goes_silent_is_reported_as_unavailable(test: TestC
     assert_in_time!(took < test.before_reply_timeout(SOON * 8), "{took:?}");
     let tried = trier.try_acquire(&name, test.options()).await;
     for outcome in [waited.map(drop), tried.map(drop)] {
-        assert!(matches!(outcome, Err(Error::Unavailable(_))), "{outcome:?}");
+        assert_matches!(outcome, Err(Error::Unavailable(_)));
     }
 
     for client in clients {
@@ -534,10 +535,7 @@ async fn health_check_of_an_idle_client_follows_an_outage(test: TestContext) -> 
         }
         let limit = test.before_reply_timeout(LEASE);
         let health = test.within(limit, locks.health()).await;
-        assert!(
-            matches!(health, Some(Err(Error::Unavailable(_)))),
-            "{health:?}"
-        );
+        assert_matches!(health, Some(Err(Error::Unavailable(_))));
         client.inject_fault(fault(false))?;
         test.within(LONG, becomes_healthy())
             .await

@@ -1,5 +1,6 @@
 //! Work that runs once, and its stored results.
 
+use std::assert_matches;
 use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -111,7 +112,7 @@ async fn once_rule_2_silent_runner_is_replaced_after_its_lease(test: TestContext
             a.inject_fault(NetworkFault::Silent(true)).unwrap();
             pending::<Result<u32, Error>>().await
         });
-    assert!(matches!(first.await, Err(Error::Lost(_))));
+    assert_matches!(first.await, Err(Error::Lost(_)));
     assert_eq!(offer(&b.locks(), &name, 2_u32).await?, (2, Origin::Ran));
     a.inject_fault(NetworkFault::Silent(false))
 }
@@ -275,9 +276,7 @@ async fn result_is_stored_after_the_server_has_refused_writes_for_a_while(
 async fn session_locks_refuse_once(test: TestContext) -> Outcome {
     let client = test.client("a").await?;
     let refused = offer(&client.locks(), &test.name("n"), ()).await;
-    assert!(
-        matches!(&refused, Err(error @ Error::Misconfigured(_)) if error.to_string().contains("leases"))
-    );
+    assert_matches!(&refused, Err(error @ Error::Misconfigured(_)) if error.to_string().contains("leases"));
     Ok(())
 }
 

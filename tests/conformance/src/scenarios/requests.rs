@@ -1,5 +1,6 @@
 //! Requests for a lock: tries, waits and refusals.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Error, LockOptions, Wait, Warning};
@@ -170,7 +171,7 @@ async fn rule_s9_zero_wait_makes_a_single_attempt(test: TestContext) -> Outcome 
 
     for (wait, refusals) in [(Wait::Now, 1), (Wait::For(Duration::ZERO), 2)] {
         let refused = a.acquire(&name, test.options().wait(wait)).await;
-        assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
+        assert_matches!(refused, Err(Error::Taken { .. }));
         // Only a single attempt ends with this event. A wait ends with `failed`.
         test.until("the refusal", || a.count("held n") == refusals)
             .await?;
@@ -191,7 +192,7 @@ async fn rule_s9_each_waiter_has_its_own_timeout(test: TestContext) -> Outcome {
         let (test, client, name) = (&test, &client, &name);
         async move {
             let waited = wait_briefly(test, client, name, test.options().wait(wait)).await;
-            assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
+            assert_matches!(waited, Err(Error::Taken { .. }));
             test.now() - began
         }
     };
@@ -291,7 +292,7 @@ async fn try_acquire_of_several_locks_takes_all_or_none(test: TestContext) -> Ou
     let set = all().await.acquired().ok_or("one of them is taken")?;
     for name in &names {
         let tried = b.try_acquire(name, test.options()).await?;
-        assert!(matches!(tried, TestAttempt::Held(_)), "{tried:?}");
+        assert_matches!(tried, TestAttempt::Held(_));
     }
     set.release().await?;
     Ok(())
@@ -464,11 +465,11 @@ async fn rule_s11_invalid_names_and_options_are_refused(test: TestContext) -> Ou
 async fn rule_s11_invalid_client_settings_are_refused(test: TestContext) -> Outcome {
     for (label, prefix) in [("a", "with{brace"), ("a", "with}brace")] {
         let client = test.client_with(label, |config| config.prefix(prefix));
-        assert!(matches!(client, Err(Error::Misconfigured(_))), "{client:?}");
+        assert_matches!(client, Err(Error::Misconfigured(_)));
     }
     let long = "l".repeat(200);
     let client = test.client_with(&long, |config| config);
-    assert!(matches!(client, Err(Error::Misconfigured(_))), "{client:?}");
+    assert_matches!(client, Err(Error::Misconfigured(_)));
     Ok(())
 }
 
@@ -479,7 +480,7 @@ async fn key_written_by_another_program_is_left_unchanged(test: TestContext) -> 
     for token in ["s3cret", "tn1:p:12:s3cret"] {
         test.put(&name, token, Some(LEASE * 20))?;
         let tried = client.try_acquire(&name, test.options()).await?;
-        assert!(matches!(tried, TestAttempt::Held(_)), "{tried:?}");
+        assert_matches!(tried, TestAttempt::Held(_));
         let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
         let text = format!("{tried:?} {waited:?}");
         let (TestAttempt::Held(first), Err(error @ Error::Taken { .. })) = (tried, waited) else {
@@ -505,7 +506,7 @@ async fn key_without_an_expiry_is_left_unchanged(test: TestContext) -> Outcome {
     };
     assert_eq!(holder.remaining, None);
     let waited = wait_briefly(&test, &client, &name, test.options().wait(SOON)).await;
-    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
+    assert_matches!(waited, Err(Error::Taken { .. }));
     assert_eq!(test.read_key(&name)?, Some((b"for ever".to_vec(), None)));
     test.delete(&name)
 }

@@ -1,5 +1,7 @@
 //! Servers that restart, lose their data, or refuse commands.
 
+use std::assert_matches;
+
 use tenure_client::{Cause, Config, Error, ReleaseError};
 use tenure_support::assert_in_time;
 
@@ -115,7 +117,7 @@ async fn waiter_gets_the_lock_after_the_server_was_frozen(test: TestContext) -> 
         other => return Err(format!("{other:?}").into()),
     }
     let waited = a.acquire(&name, test.short_lease().wait(SOON * 2)).await;
-    assert!(matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
+    assert_matches!(waited, Err(Error::Unavailable(_)));
     let thawing = async {
         // The first command times out, and a new connection gets no reply either.
         let failed = a.count("connect failed");
@@ -192,7 +194,7 @@ async fn rule_s1_lock_is_lost_when_the_server_refuses_its_renewals(test: TestCon
         test.is_taken(&name),
         "the key was gone before the loss was reported"
     );
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
     assert!(guard.held().stop_window(&lost) < LEASE / 3);
     assert!(client.count("renewal failed n") > 0);
     // The release is refused too, so the key has to expire.
@@ -233,7 +235,7 @@ async fn rule_s10_temporary_server_error_is_retried_and_named_on_timeout(
         assert!(test.now() - began >= SOON * 2);
         for outcome in [tried, waited] {
             let error = outcome.err().ok_or("it was granted")?;
-            assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+            assert_matches!(error, Error::Unavailable(_));
             assert!(
                 error.is_retryable() && error.to_string().contains(word),
                 "{error}"

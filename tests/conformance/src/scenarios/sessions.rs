@@ -1,5 +1,7 @@
 //! Locks that end with their connection.
 
+use std::assert_matches;
+
 use tenure_client::{Cause, ReleaseError};
 use tenure_support::assert_in_time;
 
@@ -128,7 +130,7 @@ async fn assert_lost_in_time<F: Future<Output = Outcome>>(
     let lost = test.lost_within(&guard, LEASE).await;
     set_outage(false).await?;
     let lost = lost.ok_or("no loss was reported within the lease")?;
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
     // The guard of the lost lock still exists.
     for client in [&other, client] {
         let next = client.acquire(&name, test.options()).await?;

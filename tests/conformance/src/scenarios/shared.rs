@@ -1,5 +1,6 @@
 //! Shared locks and semaphores, which have several holders at the same time.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -363,10 +364,10 @@ async fn rule_s20_shared_permits_survive_a_server_restart(test: TestContext) -> 
     test.server(ServerEvent::Restart { with_data: true })
         .await?;
     let waits = limit(&test, 2).wait(Duration::from_secs(2));
-    assert!(matches!(
+    assert_matches!(
         wait_briefly(&test, &a, &name, waits).await,
         Err(Error::Taken { .. })
-    ));
+    );
     for guard in held {
         assert!(guard.held().is_held());
         assert_in_time!(guard.release().await?.confirmed);

@@ -1,5 +1,6 @@
 //! Clients whose tasks always wait for a name let others have their turn.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -32,9 +33,6 @@ async fn rule_s28_every_busy_client_gets_its_turn(test: TestContext) -> Outcome 
     let ended = test
         .within(3 * LONG, try_join_all([0, 0, 1, 1, 2, 2].map(task)))
         .await;
-    assert!(
-        matches!(ended, Some(Ok(_))),
-        "{ended:?} after the grants {grants:?}"
-    );
+    assert_matches!(ended, Some(Ok(_)), "{ended:?} after the grants {grants:?}");
     Ok(())
 }

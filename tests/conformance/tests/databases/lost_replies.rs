@@ -1,5 +1,6 @@
 //! The server commits a command, and its connection breaks before the reply.
 
+use std::assert_matches;
 use std::sync::Mutex;
 
 use tenure_support::servers::postgres::pgbouncer;
@@ -93,10 +94,7 @@ fn check(link: &Link, url: &str) {
     next.abandon();
 
     let (forced, next) = link.lose_reply(IS_FREE, || locks.force_release("a"), take_over);
-    assert!(
-        matches!(forced, Err(Error::OutcomeUnknown(_))),
-        "{forced:?}"
-    );
+    assert_matches!(forced, Err(Error::OutcomeUnknown(_)));
     next.renew_now().unwrap();
 
     let run = || {
@@ -106,10 +104,7 @@ fn check(link: &Link, url: &str) {
     };
     run();
     let (forgotten, _) = link.lose_reply(IS_FORGOTTEN, || locks.forget("job"), run);
-    assert!(
-        matches!(forgotten, Err(Error::OutcomeUnknown(_))),
-        "{forgotten:?}"
-    );
+    assert_matches!(forgotten, Err(Error::OutcomeUnknown(_)));
     assert!(locks.last_run("job").unwrap().is_some());
 }
 

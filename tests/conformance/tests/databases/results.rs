@@ -1,5 +1,7 @@
 //! The table for the results of `once`.
 
+use std::assert_matches;
+
 use tenure_client::engine::{Engine, ResultChange};
 use tenure_client::once::{MAX_RESULT_SIZE, Origin};
 use tenure_support::assert_in_time;
@@ -50,11 +52,11 @@ fn once_works_on_the_tables_of_an_earlier_version_or_says_what_to_do() {
             let error = once(locks, "a", "1").unwrap_err();
             match is_denied {
                 true => {
-                    assert!(matches!(error, Error::Denied(_)), "{error:?}");
-                    assert!(matches!(locks.history("a"), Err(Error::Denied(_))));
+                    assert_matches!(error, Error::Denied(_));
+                    assert_matches!(locks.history("a"), Err(Error::Denied(_)));
                 }
                 false => {
-                    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+                    assert_matches!(error, Error::Misconfigured(_));
                     assert_eq!(locks.last_run("a"), Ok(None));
                 }
             }

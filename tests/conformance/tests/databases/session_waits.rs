@@ -1,6 +1,7 @@
 //! Tests of requests that wait for a session lock in the server's queue, beside programs that use
 //! the server's functions directly.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -170,7 +171,7 @@ fn waiter_keeps_its_place_on_its_only_connection(setup: &Setup) {
     let timed_out = locks.lock("a").wait(Duration::from_millis(100)).acquire();
     let waited = setup.runtime.block_on(timed_out);
     assert_in_time!(!matches!(waited, Err(Error::Unavailable(_))), "{waited:?}");
-    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
+    assert_matches!(waited, Err(Error::Taken { .. }));
     setup.wait_for_waiters(0);
     let first = setup.start_waiting(&locks, "a");
     setup.wait_for_waiters(1);

@@ -2,6 +2,7 @@
 
 mod stores;
 
+use std::assert_matches;
 use std::future::pending;
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -107,7 +108,7 @@ fn live_through_rotations(mut store: Store) {
     (store.change)(Change::Create("user0", "secret0"));
     fs::write(&file, "user0 wrong").unwrap();
     let error = Client::with_file(&store, &file).err().unwrap();
-    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    assert_matches!(error, Error::Denied(_));
 
     fs::write(&file, "user0 secret0").unwrap();
     let [holder, standby] = [(); 2].map(|()| Client::with_file(&store, &file).unwrap());
@@ -300,7 +301,7 @@ fn missing_right_is_final_with_a_provider_too() {
     let config = Config::from_url(&format!("mysql://app@{address}/tenure")).unwrap();
     let config = config.credentials(|| async { Ok(Credentials::password("secret")) });
     let error = connect(&config).unwrap().try_acquire("job").unwrap_err();
-    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    assert_matches!(error, Error::Denied(_));
 }
 
 #[test]
@@ -441,9 +442,9 @@ fn sql_server_takes_an_access_token_only_over_tls() {
     let url = format!("sqlserver://127.0.0.1:{}/tenure", server.port());
     drop(hold(&connect_with_token(&url, "right").unwrap(), "job"));
     let error = connect_with_token(&url, "wrong").unwrap_err();
-    assert!(matches!(error, Error::Denied(_)), "{error:?}");
+    assert_matches!(error, Error::Denied(_));
     let error = connect_with_token(&format!("{url}?tls=off"), "right").unwrap_err();
-    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert_matches!(error, Error::Misconfigured(_));
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! The checker of the other histories follows single requests, but `acquire_all` and `lead` make
 //! several. So here a witness compares each new holder with all others.
 
+use std::assert_matches;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -36,7 +37,7 @@ fn each_lock_of_a_set_gets_a_full_attempt_however_little_time_is_left() {
             set.release().await.unwrap();
             let taken = other.acquire("40").await.unwrap();
             let refused = request.acquire().await;
-            assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
+            assert_matches!(refused, Err(Error::Taken { .. }));
             world.sleep(LEASE).await;
             taken.release().await.unwrap();
         }
@@ -64,7 +65,7 @@ async fn history(world: World, server_model: ServerModel) {
         client.spawn(async move {
             for _ in 0..ROUNDS {
                 while let Err(error) = work_under_random_lock(&world, &locks, &witness).await {
-                    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+                    assert_matches!(error, Error::Unavailable(_));
                 }
             }
             *witness.finished_clients.lock().unwrap() += 1;

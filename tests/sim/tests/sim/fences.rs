@@ -1,5 +1,6 @@
 //! Fences in virtual time: clocks that step back, counters that expire, scripts that fail midway.
 
+use std::assert_matches;
 use std::future::Future;
 use std::time::Duration;
 
@@ -98,10 +99,7 @@ fn rule_s14_server_clock_two_days_behind_is_an_error_until_corrected() {
         let first = test.fence().await;
         test.server.step_clock(-48 * HOUR);
         let refused = test.fence_above(0).await;
-        assert!(
-            matches!(refused, Err(Error::Misconfigured(_))),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(Error::Misconfigured(_)));
         let text = refused.unwrap_err().to_string();
         assert!(text.contains("more than a day ahead"), "{text}");
         // A lock without a fence can still be acquired.
@@ -118,7 +116,7 @@ fn a_script_that_fails_after_it_has_written_leaves_no_key() {
         let first = test.fence().await;
         test.server.fail_next_script();
         let failed = test.fence_above(0).await;
-        assert!(matches!(failed, Err(Error::Misconfigured(_))), "{failed:?}");
+        assert_matches!(failed, Err(Error::Misconfigured(_)));
         // The key is deleted long before its lease ends. The fence that the script created is never
         // used.
         test.world.sleep(Duration::from_secs(1)).await;

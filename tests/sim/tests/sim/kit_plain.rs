@@ -3,6 +3,7 @@
 //! Use them as templates. The code under test takes a `Locks`, as in production, and gets it from a
 //! simulated client.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -75,7 +76,7 @@ fn long_outage_stops_the_work_before_the_lease_ends() {
     let Err(Error::Lost(lost)) = result else {
         panic!("{result:?}")
     };
-    assert!(matches!(lost.cause, Cause::Expired { .. }));
+    assert_matches!(lost.cause, Cause::Expired { .. });
     // The last confirmed renewal was sent after 6 s or 12 s. The client gave up two thirds of a
     // lease later.
     assert!((2..=3).contains(&pages), "{pages} pages");
@@ -106,7 +107,7 @@ fn request_times_out_while_another_client_holds_the_lock() {
         let locks = client.connect(&server).await?;
         print_report(locks, world, Arc::new(AtomicU32::new(0))).await
     });
-    assert!(matches!(result, Err(Error::Taken { .. })), "{result:?}");
+    assert_matches!(result, Err(Error::Taken { .. }));
 }
 
 #[test]

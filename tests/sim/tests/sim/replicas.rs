@@ -1,6 +1,7 @@
 //! Tests of rule S16 with the whole client: how a failover affects locks with and without
 //! confirmation by replicas.
 
+use std::assert_matches;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Waker};
@@ -229,7 +230,7 @@ fn rule_s16_holder_on_the_old_primary_stops_before_the_new_one_grants_the_lock()
         assert!(!lock.is_held() && next.is_held());
         assert_eq!(test.tokens().len(), 1);
         let lost = lock.lost().await;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
         drop(lock);
         test.world.sleep(ms(1_000)).await;
         assert_eq!(refusal(&locks).await, NONE_OF_ONE);
@@ -278,7 +279,7 @@ fn rule_s16_lock_missing_on_the_promoted_replica_was_never_granted() {
         let (_, others) = test.client(&test.promoted).await;
         let next = try_plain(&others).await.unwrap();
         let refused = trying.await;
-        assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
+        assert_matches!(refused, Err(Error::Unavailable(_)));
         assert!(test.world.now() - began >= ms(400));
         test.world.sleep(ms(50)).await;
         assert_eq!(test.tokens(), [""; 0]);

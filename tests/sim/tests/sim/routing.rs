@@ -11,6 +11,7 @@ mod seeds;
 mod waiters;
 mod witnesses;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -153,7 +154,7 @@ fn rule_s22_failed_node_delays_no_lock_on_another_node() {
                 world.sleep(ms(250)).await;
             }
             let lost = doomed.lost().await;
-            assert!(matches!(lost.cause, Cause::Expired { .. }), "{fault}");
+            assert_matches!(lost.cause, Cause::Expired { .. }, "{fault}");
             assert!(doomed.stop_window(&lost) > secs(6), "{fault}");
             assert!(kept.remaining() > secs(20), "{fault}");
         });
@@ -188,7 +189,7 @@ fn rule_s22_permanent_error_of_a_node_ends_only_its_own_requests() {
         nodes[0].password("changed");
         client.cut(&nodes[0]);
         world.sleep(secs(302)).await;
-        assert!(matches!(waiters[0].take(), Some(Err(Error::Denied(_)))));
+        assert_matches!(waiters[0].take(), Some(Err(Error::Denied(_))));
         assert!(waiters[1].take().is_none());
         let own_name = name_on(&cluster, &nodes[0]).into_bytes();
         assert_eq!(*interrupted.0.lock().unwrap(), BTreeSet::from([own_name]));
@@ -495,10 +496,7 @@ fn rule_s22_endless_redirects_cause_few_commands_and_a_clear_error() {
                 error(slot, count)
             });
             let failure = locks.try_acquire(&name).await.unwrap_err();
-            assert!(
-                matches!(failure, Error::Unavailable(_)),
-                "{case}: {failure}"
-            );
+            assert_matches!(failure, Error::Unavailable(_), "{case}: {failure}");
             let text = failure.to_string();
             assert!(
                 text.contains("moving") || text.contains("nowhere"),
@@ -518,10 +516,7 @@ fn rule_s22_endless_redirects_cause_few_commands_and_a_clear_error() {
             println!("{case}: {per_second} commands per second, {connections} connections");
             assert!(per_second < 100 && connections < 50, "{case}");
             let failure = waiter.take().unwrap().unwrap_err();
-            assert!(
-                matches!(failure, Error::Unavailable(_)),
-                "{case}: {failure}"
-            );
+            assert_matches!(failure, Error::Unavailable(_), "{case}: {failure}");
             // A clean-up of the last attempt can go on for a lease and a timeout.
             world.sleep(secs(6)).await;
             let traffic = internal::traffic(&client);
@@ -738,7 +733,7 @@ fn client_keeps_its_primary_while_no_sentinel_answers() {
         it.world.sleep(secs(40)).await;
         assert!(pair(&it.world, &locks, "other").await < AT_ONCE);
         let failure = it.world.client().connect_config(&config(SENTINELS)).await;
-        assert!(matches!(failure, Err(Error::Unavailable(_))));
+        assert_matches!(failure, Err(Error::Unavailable(_)));
 
         it.new.fail_over(it.old.snapshot(), 0);
         it.old.stop();
@@ -780,7 +775,7 @@ fn rule_s24_restarted_server_gets_no_attempt_until_old_leases_have_ended() {
             world.sleep(restarted + ms(10_900) - world.now()).await;
             assert_eq!(lock_replies(&server).len(), before, "{url}");
             world.sleep(secs(2)).await;
-            assert!(matches!(waiter.take(), Some(Ok(_))), "{url}");
+            assert_matches!(waiter.take(), Some(Ok(_)), "{url}");
         });
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of `run` and `close_within` when the process is paused or the server dies.
 
+use std::assert_matches;
 use std::future::pending;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -33,7 +34,7 @@ fn rule_s1_work_stops_if_the_process_was_paused_for_longer_than_the_lease() {
                     }
                 };
                 let ended = request.run(work).await;
-                assert!(matches!(ended, Err(RunError::Interrupted(_))), "{ended:?}");
+                assert_matches!(ended, Err(RunError::Interrupted(_)));
             });
             world.sleep(SECOND + world.up_to(LEASE)).await;
             client.pause();

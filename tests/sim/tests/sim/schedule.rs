@@ -3,6 +3,7 @@
 mod model;
 mod year;
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -505,11 +506,11 @@ fn errors_that_waiting_cannot_fix_end_the_loop() {
         let mut service = Service::new(schedule, |_| unreachable!());
         service.replica(0);
         service.run_until(1);
-        assert!(matches!(service.ends()[..], [Err(Error::Misconfigured(_))]));
+        assert_matches!(service.ends()[..], [Err(Error::Misconfigured(_))]);
     }
     let mut service = Service::new(hourly(), |_| unreachable!());
     service.server.password("secret");
     service.replica(0);
     service.run_until(60);
-    assert!(matches!(service.ends()[..], [Err(Error::Denied(_))]));
+    assert_matches!(service.ends()[..], [Err(Error::Denied(_))]);
 }

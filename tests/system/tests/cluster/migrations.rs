@@ -1,5 +1,7 @@
 //! Slots move, and primaries change as planned. No lock may be lost.
 
+use std::assert_matches;
+
 use tenure_client::{Cause, Error};
 use tenure_support::servers::redis::tenure::LONG;
 use tenure_support::{Attempted, Cluster, Failure, ServerVersion, TestClient, key_of, wait_until};
@@ -180,7 +182,7 @@ fn lock_in_an_open_slot_is_held_seen_and_handed_over() -> Outcome {
     cluster.close_slot(slot, 0, 1)?;
     client.wait(client.locks().force_release(&name))??;
     let lost = other.lost(&lock.held(), LONG)?;
-    assert!(matches!(lost.cause, Cause::Forced), "{lost}");
+    assert_matches!(lost.cause, Cause::Forced, "{lost}");
     Ok(())
 }
 
@@ -194,7 +196,7 @@ fn fenced_request_waits_until_the_slot_closes() -> Outcome {
     cluster.open_slot(slot, 0, 1)?;
     let request = || client.locks().lock(&name).options(fenced());
     let refused = client.wait(request().try_acquire())?.map(drop);
-    assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
+    assert_matches!(refused, Err(Error::Unavailable(_)));
     let waiting = client.spawn(request().acquire());
     wait_for_tryagain(&cluster)?;
     cluster.close_slot(slot, 0, 1)?;

@@ -1,5 +1,6 @@
 //! Locks on several nodes, and nodes that come and go.
 
+use std::assert_matches;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
@@ -46,7 +47,7 @@ fn operator_sees_the_locks_of_all_shards_or_gets_an_error() -> Outcome {
     }
     cluster.kill(2);
     let listed = operator.wait(operator.locks().list("job"))?;
-    assert!(matches!(listed, Err(Error::Unavailable(_))), "{listed:?}");
+    assert_matches!(listed, Err(Error::Unavailable(_)));
     operator.release(operator.hold(&names[1], MINUTE)?)
 }
 
@@ -161,7 +162,7 @@ fn seeds_of_different_clusters_are_refused() -> Outcome {
     // The client does not wait longer for the second seed.
     assert_in_time!(ready.is_err() || began.elapsed() < Duration::from_millis(200));
     let error = ready.unwrap_err();
-    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert_matches!(error, Error::Misconfigured(_));
     assert!(
         seeds.iter().all(|seed| error.to_string().contains(seed)),
         "{error}"

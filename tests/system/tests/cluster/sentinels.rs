@@ -1,5 +1,6 @@
 //! The client follows the sentinels.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use tenure_client::Error;
@@ -138,7 +139,7 @@ fn each_password_goes_only_where_it_belongs() -> Outcome {
     }
     let client = start_client(&url(&guarded, ""), |config| config)?;
     let refused = client.wait(client.locks().ready())?;
-    assert!(matches!(refused, Err(Error::Denied(_))), "{refused:?}");
+    assert_matches!(refused, Err(Error::Denied(_)));
     assert!(!has_seen_wrong_login(&open, None)?);
     assert!(!has_seen_wrong_login(&guarded, Some("for-sentinel"))?);
     assert!(!has_seen_wrong_login(&primary, Some("for-admin"))?);

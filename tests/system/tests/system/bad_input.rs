@@ -1,6 +1,7 @@
 //! Tests that invalid input is refused before any command is sent. The error names the value and
 //! the allowed range.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::runtime::{connect_with, memory_with};
@@ -31,7 +32,7 @@ fn runtime() -> Result<Runtime, Failure> {
 #[track_caller]
 fn assert_misconfigured(error: &Error, expected: &[&str]) {
     let text = error.to_string();
-    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert_matches!(error, Error::Misconfigured(_));
     assert!(!error.is_retryable());
     for part in expected {
         assert!(text.contains(part), "`{part}` is not in: {text}");

@@ -1,6 +1,7 @@
 //! Tests with servers that speak another protocol, and with replies that real servers cannot easily
 //! be made to send.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use tenure_client::{
@@ -129,7 +130,7 @@ fn check_identified_on_reconnect(
     // The lock stays held until the client gives it up.
     assert!(held.is_held());
     let lost = tenure.lost(&held, LONG)?;
-    assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+    assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
     drop(held);
     // These were told "taken", so they outlast the error.
     assert!(!waiting.is_finished() && !queued.is_finished());
@@ -284,10 +285,7 @@ fn unanswered_attempts_are_reported_as_unavailable_not_as_taken() -> Outcome {
         let tenure = connect(&with_short_timeouts(&server.url()))?;
         let request = tenure.locks().lock(NAME).wait(Wait::For(wait));
         let error = tenure.wait(request.acquire())?.map(drop);
-        assert!(
-            matches!(error, Err(Error::Unavailable(_))),
-            "{wait:?}: {error:?}"
-        );
+        assert_matches!(error, Err(Error::Unavailable(_)), "{wait:?}: {error:?}");
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Threads that share a client, on real sockets.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
@@ -107,10 +108,10 @@ fn host_names_are_resolved_and_every_address_is_tried() -> Outcome {
     let locks = tenure_blocking::connect(&url)?;
     assert_in_time!(locks.acquire("a")?.release()?.confirmed);
     let error = tenure_blocking::connect("redis://no-such-host.invalid/").unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
     let port = tenure_support::free_address().port();
     let error = tenure_blocking::connect(&format!("redis://127.0.0.1:{port}/")).unwrap_err();
-    assert!(matches!(error, Error::Unavailable(_)), "{error}");
+    assert_matches!(error, Error::Unavailable(_));
     Ok(())
 }
 
@@ -280,7 +281,7 @@ fn closing_wakes_the_thread_that_waits_on_the_socket() -> Outcome {
         move || locks.close()
     });
     let reply = waiting.join().unwrap();
-    assert!(matches!(reply, Err(Error::Closed)), "{reply:?}");
+    assert_matches!(reply, Err(Error::Closed));
     assert!(
         !closing.is_finished(),
         "the thread woke only after `close` had finished"
@@ -307,7 +308,7 @@ fn thread_that_waits_for_a_loss_learns_of_a_deleted_key() -> Outcome {
     assert_eq!(lost.cause, Cause::Gone);
     assert!(eventually(LONG, || !calls.lock().unwrap().is_empty()));
     assert_eq!(*calls.lock().unwrap(), [lost]);
-    assert!(matches!(lock.release(), Err(ReleaseError::Lost(_))));
+    assert_matches!(lock.release(), Err(ReleaseError::Lost(_)));
     Ok(())
 }
 

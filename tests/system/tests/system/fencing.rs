@@ -1,5 +1,6 @@
 //! Tests that fences increase on real servers, even after a restart or a loss of data.
 
+use std::assert_matches;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_client::fence::{FencedWrite, WriteResult};
@@ -254,7 +255,7 @@ fn rule_s14_server_out_of_memory_grants_no_fenced_lock_and_keeps_no_key() -> Out
         client.config_set("maxmemory", "1")?;
         let request = tenure.locks().lock("a").lease(MINUTE).fenced();
         let refused = tenure.wait(request.try_acquire())?;
-        assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
+        assert_matches!(refused, Err(Error::Unavailable(_)));
         client.config_set("maxmemory", "0")?;
         assert!(!client.exists(&key_of("a"))?);
         assert!(fence(tenure)? > before);
@@ -308,7 +309,7 @@ fn fenced_write_succeeds_only_for_the_newest_holder() -> Outcome {
         let mut words: Vec<&[u8]> = vec![b"EVAL", write.text.as_bytes(), b"3"];
         words.extend(write.keys.iter().map(Vec::as_slice));
         words.extend(write.arguments.iter().map(Vec::as_slice));
-        assert!(matches!(client.ok(&words)?, Reply::Int(-1)));
+        assert_matches!(client.ok(&words)?, Reply::Int(-1));
         tenure.release(lock)
     })
 }
@@ -329,14 +330,14 @@ fn extension_keeps_the_counter_for_a_day_and_needs_only_the_rights_of_fences() -
     on_each_server(|_, _, client| {
         let now = server_time(client)?;
         let extend = ["EVAL", EXTEND_FENCE_COUNTER, "1", COUNTER];
-        assert!(matches!(client.ok(&extend)?, Reply::Int(0)));
+        assert_matches!(client.ok(&extend)?, Reply::Int(0));
         let rights = "ACL SETUSER default -@all +eval +get +time +set +pttl";
         client.ok(&Vec::from_iter(rights.split(' ')))?;
         // A fence that is ahead of the clock keeps its later end.
         for (fence, hours) in [(now - DAY_US * 3, 24), (now + DAY_US / 2, 36)] {
             let fence = fence.to_string();
             client.ok(&["SET", COUNTER, &fence, "PX", "60000"])?;
-            assert!(matches!(client.ok(&extend)?, Reply::Int(1)));
+            assert_matches!(client.ok(&extend)?, Reply::Int(1));
             assert_eq!(client.ok(&["GET", COUNTER])?.text(), fence);
             let Reply::Int(left_ms) = client.ok(&["PTTL", COUNTER])? else {
                 return Err("no TTL".into());

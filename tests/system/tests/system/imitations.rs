@@ -1,6 +1,7 @@
 //! Imitations of Kvrocks, Dragonfly, Redis 6.0 and Ruvio 0.3. None of these servers runs here: a
 //! relay in front of a real Redis applies the rules that each test names.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Error};
@@ -183,7 +184,7 @@ fn imitated_ruvio_0_3_needs_scripts_only_for_results() -> Outcome {
     assert_in_time!(lock.release()?.confirmed);
     let lost = locks.acquire("a")?;
     server.client()?.set("lock:a", "another holder", None)?;
-    assert!(matches!(lost.renew_now(), Err(Error::Lost(_))));
+    assert_matches!(lost.renew_now(), Err(Error::Lost(_)));
     assert!(!relay.commands().iter().any(|command| command.is("EVAL")));
 
     for value in [1_u32, 2] {

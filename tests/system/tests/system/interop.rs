@@ -5,6 +5,7 @@
 //! in scripts. The second one writes a token to `PREFIX:NAME`, and uses `SET .. IFEQ` and `DELEX`
 //! if the server has them.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use tenure_client::{Error, ReleaseError, Wait};
@@ -183,7 +184,7 @@ fn lock_of_an_older_system_excludes_tenure() -> Outcome {
             .ok_or("no reply within the wait")??;
         assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
         let error = waited.err().ok_or("granted a second time")?;
-        assert!(matches!(&error, Error::Taken { holder } if holder.label.is_none()));
+        assert_matches!(&error, Error::Taken { holder } if holder.label.is_none());
         assert_hides_token(&format!("{error:?} {error} {:?}", tenure.events().all()));
 
         assert!(client.pttl(key)? <= Some(lease));
@@ -237,7 +238,7 @@ fn tenure_never_changes_keys_of_an_older_system() -> Outcome {
                 assert_hides_token(&format!("{lost:?} {lost} {lock:?}"));
             }
             let answer = tenure.wait(lock.release())?;
-            assert!(matches!(&answer, Err(ReleaseError::Lost(_))), "{answer:?}");
+            assert_matches!(&answer, Err(ReleaseError::Lost(_)));
             assert_hides_token(&format!("{answer:?} {:?}", tenure.events().all()));
             assert_eq!(client.get(key)?.as_deref(), Some(TOKEN.as_bytes()));
             let ttl = client.pttl(key)?;

@@ -1,5 +1,6 @@
 //! Tests of `inspect`, `list`, `force_release` and the server checks, on real servers.
 
+use std::assert_matches;
 use std::time::{Duration, Instant, SystemTime};
 
 use tenure_client::{
@@ -283,10 +284,7 @@ fn operator_commands_work_over_resp2() -> Outcome {
         assert_eq!(tenure.lost(&lock, SOON)?.cause, Cause::Forced);
         let strict = TestClient::start(&server.url(), |config| config.strict_server())?;
         let refused = strict.wait(strict.locks().acquire("n"))?.map(drop);
-        assert!(
-            matches!(refused, Err(Error::Misconfigured(_))),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(Error::Misconfigured(_)));
     }
     Ok(())
 }
@@ -390,7 +388,7 @@ fn large_foreign_values_and_pages_fail_no_request() -> Outcome {
             other.locks().lock("big").shared(),
         ] {
             let refused = other.wait(request.try_acquire())?;
-            assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
+            assert_matches!(refused, Err(Error::Taken { .. }));
         }
 
         client.del("big")?;

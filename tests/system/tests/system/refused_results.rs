@@ -1,5 +1,6 @@
 //! Results of `once` that the store could refuse, and what the log says if it does.
 
+use std::assert_matches;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -64,7 +65,7 @@ async fn lock_is_released_if_the_record_of_a_start_is_refused() {
     let request = locks.lock("job").at_most_once();
     let once = request.once(Duration::from_hours(1), async |_| Ok::<_, Error>(()));
     let outcome = once.await;
-    assert!(matches!(outcome, Err(Error::Denied(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Denied(_)));
     let next = locks.lock("job").wait(Duration::from_secs(20)).acquire();
     assert_eq!(next.await.err(), None);
 }
@@ -76,7 +77,7 @@ async fn record_that_cannot_be_read_does_not_count_as_missing() {
     server.client().unwrap().ok(&command).unwrap();
     let locks = tenure_tokio::connect(&server.url()).await.unwrap();
     let found = locks.last_run("job").await;
-    assert!(matches!(found, Err(Error::Misconfigured(_))), "{found:?}");
+    assert_matches!(found, Err(Error::Misconfigured(_)));
 }
 
 /// Redis refuses an expiry of 0 ms.

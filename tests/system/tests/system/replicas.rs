@@ -1,6 +1,7 @@
 //! Tests of rule S16 on real servers: a grant or a renewal counts only after replicas have
 //! confirmed it.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{
@@ -122,7 +123,7 @@ fn rule_s16_lock_is_lost_when_no_replica_confirms_its_renewals() -> Outcome {
         let lock = tenure.wait(tenure.locks().lock("a").options(options).acquire())??;
         replica.freeze(true);
         let lost = tenure.lost(&lock.held(), SOON)?;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
         let unconfirmed = |event: &Observed| matches!(event, Observed::RenewalFailed(_, Error::Unavailable(Reason::Failure { failure, .. })) if *failure == NONE_OF_ONE);
         assert!(tenure.events().count(unconfirmed) > 0);
         // The primary has executed the renewals. The client does not delete the key while the guard
@@ -154,7 +155,7 @@ fn rule_s16_only_one_of_two_primaries_has_a_holder() -> Outcome {
         let next = other.wait(request)??;
         assert!(!lock.is_held());
         let lost = tenure.lost(&lock.held(), SOON)?;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost}");
         // Without a replica, no lock is granted on the old primary, even if the key is free.
         server.client()?.del(&key_of("a"))?;
         assert_eq!(failure_of(try_once(tenure, options())?)?, NONE_OF_ONE);
@@ -184,7 +185,7 @@ fn rule_s16_lagging_replica_lacks_only_locks_that_were_never_granted() -> Outcom
         let next = other.wait(other.locks().lock("a").options(plain).acquire())??;
         server.freeze(false);
         let result = tenure.wait_at_most(2 * SOON, waiting)??;
-        assert!(matches!(result, Err(Error::Unavailable(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Unavailable(_)));
         assert!(next.is_held());
         Ok(())
     })
@@ -286,10 +287,7 @@ fn rule_s16_request_that_needs_replicas_fails_on_a_server_without_them() -> Outc
             .is_ok_and(|exists| !exists)));
         let options = LockOptions::new().lease(LEASE).on_disk();
         let refused = try_once(&tenure, options.wait(Wait::Now))?;
-        assert!(matches!(
-            refused,
-            Err(Error::Misconfigured(Reason::Config(_)))
-        ));
+        assert_matches!(refused, Err(Error::Misconfigured(Reason::Config(_))));
     }
     Ok(())
 }
@@ -307,7 +305,7 @@ fn rule_s16_only_requests_with_replicas_need_the_right_to_use_wait() -> Outcome 
         let plain = LockOptions::new().lease(LEASE);
         tenure.release(try_once(&tenure, plain)??)?;
         let refused = try_once(&tenure, options())?;
-        assert!(matches!(refused, Err(Error::Denied(_))), "{refused:?}");
+        assert_matches!(refused, Err(Error::Denied(_)));
         let denied = ClientFailure::Replicas(ReplicasFault::NotPermitted);
         assert_eq!(failure_of(refused)?, denied);
         let mut client = server.client()?;
@@ -348,7 +346,7 @@ fn a_client_with_replicas_closes_both_connections() -> Outcome {
             .abandon();
         let closing = tenure.locks().close();
         let lost = tenure.lost(&lock.held(), SOON)?;
-        assert!(matches!(lost.cause, Cause::Closed));
+        assert_matches!(lost.cause, Cause::Closed);
         drop(lock);
         tenure.wait(closing)?;
         let mut client = server.client()?;

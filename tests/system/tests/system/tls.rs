@@ -1,5 +1,6 @@
 //! Tests of TLS on every server: locks work as without TLS, and errors explain what is wrong.
 
+use std::assert_matches;
 use std::fs;
 use std::io;
 use std::pin::Pin;
@@ -86,12 +87,12 @@ fn assert_refused(url: &str, expected: &str) -> Outcome {
     let shown = error.to_string();
     assert!(shown.contains(expected), "{shown}");
     assert!(shown.contains("cannot connect to "), "{shown}");
-    assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+    assert_matches!(error, Error::Misconfigured(_));
     assert!(!error.is_retryable());
     // A request without a time limit must fail too.
     let tenure = TestClient::start(url, |config| config)?;
     let result = tenure.wait(tenure.locks().acquire(NAME))?;
-    assert!(matches!(result, Err(Error::Misconfigured(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Misconfigured(_)));
     Ok(())
 }
 
@@ -237,10 +238,7 @@ fn tls_on_only_one_side_is_reported() -> Outcome {
     for kind in ServerVersion::selected() {
         let server = tls.valid_server(kind)?;
         let error = connect_error(&format!("redis://127.0.0.1:{}", server.port()))?;
-        assert!(
-            matches!(error, Error::Protocol(_) | Error::Unavailable(_)),
-            "{error:?}"
-        );
+        assert_matches!(error, Error::Protocol(_) | Error::Unavailable(_));
         // A server without TLS either waits for the end of a line, or replies with an error.
         let server = Server::start(kind, &[])?;
         let url = format!("{}&connect_timeout=300ms", tls.url(server.port()));
@@ -309,7 +307,7 @@ fn renewed_certificates_are_used_without_a_new_client() -> Outcome {
         let mut server = tls.server(kind, &tls.authority.expired(NAMES)?, "no")?;
         let tenure = TestClient::start(&tls.url(server.port()), |config| config)?;
         let first = tenure.wait(tenure.locks().ready())?;
-        assert!(matches!(first, Err(Error::Misconfigured(_))), "{first:?}");
+        assert_matches!(first, Err(Error::Misconfigured(_)));
         // Replace first the server's certificate, and then the authority.
         let fresh = tls.authority.server(NAMES)?;
         fresh.write(server.folder(), "server")?;
@@ -365,9 +363,9 @@ fn tls_connections_recover_from_network_faults() -> Outcome {
         // The connect timeout includes the TLS handshake.
         proxy.discard(Side::ToClient, true);
         let error = connect_error(&format!("{url}&connect_timeout=200ms"))?;
-        assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+        assert_matches!(error, Error::Unavailable(_));
         let lost = tenure.lost(&lock, SOON)?;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
         assert!(lock.stop_window(&lost) > HOUR / 2);
         proxy.discard(Side::ToClient, false);
         proxy.cut(Cut::Reset);
@@ -542,13 +540,13 @@ fn threads_hold_locks_over_tls() -> Outcome {
         let lock = locks.request(NAME).options(often_renewed()).acquire()?;
         client.del(&key_of(NAME))?;
         assert!(eventually(SOON, || !lock.is_held()));
-        assert!(matches!(
+        assert_matches!(
             lock.check(),
             Err(Error::Lost(Lost {
                 cause: Cause::Gone,
                 ..
             }))
-        ));
+        );
         drop(lock);
         locks.close();
     }

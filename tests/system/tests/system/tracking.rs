@@ -1,6 +1,7 @@
 //! Tests that the client leaves no entries in the server's tracking table, and copes with a full
 //! table.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{Error, Lock, Locks};
@@ -58,7 +59,7 @@ async fn use_name(locks: &Locks, number: usize) -> Result<(), Error> {
             let held = lock.fair().acquire().await?;
             let wait = Duration::from_millis(5);
             let refused = locks.lock(&*name).fair().wait(wait).acquire().await;
-            assert!(matches!(refused, Err(Error::Taken { .. })), "{refused:?}");
+            assert_matches!(refused, Err(Error::Taken { .. }));
             release(held).await?;
         }
     }

@@ -1,5 +1,6 @@
 //! Tests of fair locks, with the whole client in the simulation.
 
+use std::assert_matches;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -463,7 +464,7 @@ fn rule_s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
         for _ in 0..3 {
             let began = test.world.now();
             let refused = processes[2].wait_alone().await;
-            assert!(matches!(refused, Err(Error::QueueFull)), "{refused:?}");
+            assert_matches!(refused, Err(Error::QueueFull));
             assert!(test.world.now() - began < 2 * TRIP);
         }
         // In the holder's process, one request may wait. The second one is refused without a
@@ -471,10 +472,7 @@ fn rule_s19_waiter_refused_by_a_full_queue_leaves_no_trace() {
         let mut own = Box::pin(processes[0].wait_alone());
         let pending = std::future::poll_fn(|cx| Poll::Ready(own.as_mut().poll(cx).is_pending()));
         assert!(pending.await);
-        assert!(matches!(
-            processes[0].wait_alone().await,
-            Err(Error::QueueFull)
-        ));
+        assert_matches!(processes[0].wait_alone().await, Err(Error::QueueFull));
         drop(own);
         held.release().await.unwrap();
         test.world.sleep(ms(500)).await;
@@ -508,7 +506,7 @@ fn rule_s8_refused_request_is_answered_even_if_its_table_slot_is_reused() {
                 other_waits = other_waits || other.as_mut().poll(cx).is_pending();
                 refused.retain_mut(|one| match one.as_mut().poll(cx) {
                     Poll::Ready(result) => {
-                        assert!(matches!(result, Err(Error::QueueFull)), "{result:?}");
+                        assert_matches!(result, Err(Error::QueueFull));
                         false
                     }
                     Poll::Pending => true,

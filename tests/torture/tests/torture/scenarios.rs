@@ -1,6 +1,7 @@
 //! Regression tests for difficult sequences of events, with the whole client. Prefixes such as `c1`
 //! and `m3` number the findings of a design review.
 
+use std::assert_matches;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,7 +231,7 @@ fn lost_lock_stays_taken_while_its_work_stops() {
         let guard = a.acquire(ms(3_000)).await;
         a.link(|link| link.silent = true);
         let lost = guard.lost().await;
-        assert!(matches!(lost.cause, Cause::Expired { .. }));
+        assert_matches!(lost.cause, Cause::Expired { .. });
         assert!(guard.stop_window(&lost) > ms(600));
         a.link(|link| link.silent = false);
         // The server is reachable again, but the guard still exists.
@@ -277,10 +278,7 @@ fn late_acquire_does_not_hide_a_loss() {
             "the first attempt arrived"
         );
         let lost = guard.lost().await;
-        assert!(
-            matches!(lost.cause, Cause::Replaced | Cause::Gone),
-            "{lost}"
-        );
+        assert_matches!(lost.cause, Cause::Replaced | Cause::Gone, "{lost}");
         drop(guard);
         test.world.sleep(ms(50)).await;
         assert!(
@@ -322,7 +320,7 @@ fn rule_s5_command_stuck_in_a_dead_connection_is_never_delivered() {
         a.link(|link| link.silent = true);
         let (checked, request) = a.register(RequestSpec::wait(ms(1_000), ms(300)));
         let error = request.acquire().await.unwrap_err();
-        assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+        assert_matches!(error, Error::Unavailable(_));
         checked.failed(&error);
         // The client wrote the attempt, and gave up the connection at 100 ms. Now the network
         // delivers any bytes that it still has.
@@ -471,10 +469,7 @@ fn no_lock_is_granted_when_replies_take_longer_than_the_lease() {
                 }
             )
         };
-        assert!(
-            matches!(&error, Error::Unavailable(reason) if slow(reason)),
-            "{error:?}"
-        );
+        assert_matches!(&error, Error::Unavailable(reason) if slow(reason));
         checked.failed(&error);
         test.world.sleep(ms(900)).await;
         assert!(test.server.keys().is_empty());
@@ -554,10 +549,8 @@ fn rule_s2_buffered_reply_does_not_revive_an_expired_lock() {
         }
         a.machine.resume();
         let lost = guard.lost().await;
-        assert!(
-            matches!(lost.cause, Cause::Expired { late_by } if late_by > ms(200)),
-            "{lost}"
-        );
+        assert_matches!(lost.cause, Cause::Expired { late_by } if late_by > ms(200),
+            "{lost}");
         assert!(!guard.is_held());
         a.link(|link| *link = Link::default());
         assert!(guard.release().await.is_err());

@@ -1,6 +1,7 @@
 //! Tests of what a request does after each reply. A poll would hide most of these mistakes, so the
 //! tests tell a waiter that polls from one that waits for a notification.
 
+use core::assert_matches;
 use std::format;
 use std::string::String;
 
@@ -205,7 +206,7 @@ fn refusal_stands_if_the_question_for_its_time_gets_no_reply() {
         true,
         closed,
     );
-    assert!(matches!(driver.event(), EventKind::HeldByOther(_)));
+    assert_matches!(driver.event(), EventKind::HeldByOther(_));
 }
 
 #[test]
@@ -213,7 +214,7 @@ fn rule_s6_attempt_with_a_reply_of_the_wrong_type_fails_and_is_cleaned_up() {
     for reply in [":0", ":-1", REFUSAL, "#f"] {
         let (mut driver, _) = request(Options::default(), Wait::Now);
         driver.answer(&[reply]);
-        assert!(matches!(driver.event(), EventKind::Failed(_)), "{reply}");
+        assert_matches!(driver.event(), EventKind::Failed(_), "{reply}");
         assert_eq!(driver.operations_awaiting_reply[0].op.kind, OpKind::Release);
     }
 }
@@ -232,7 +233,7 @@ fn unknown_command_is_replaced_once() {
 
     let (mut driver, _) = request(Options::default(), Wait::Now);
     assert_eq!([ERROR; 2].map(|it| driver.answer(&[it])), ["SET"; 2]);
-    assert!(matches!(driver.event(), EventKind::Failed(_)));
+    assert_matches!(driver.event(), EventKind::Failed(_));
 }
 
 #[test]
@@ -240,7 +241,7 @@ fn ruvio_gets_the_commands_of_its_version_and_its_limits_are_named() {
     for (version, release) in [((0, 2), "EVAL"), ((0, 3), "DELEX")] {
         let (mut driver, id) = request_on(ServerKind::Ruvio, version, Options::default());
         driver.answer(&[NULL]);
-        assert!(matches!(driver.event(), EventKind::Acquired { .. }));
+        assert_matches!(driver.event(), EventKind::Acquired { .. });
         driver.leases.release(NOW, id);
         driver.send_all();
         assert_eq!(driver.answer(&[ERROR]), release);
@@ -257,7 +258,7 @@ fn ruvio_gets_the_commands_of_its_version_and_its_limits_are_named() {
         let (mut driver, _) = request_on(ServerKind::Ruvio, (0, 3), options);
         driver.answer(&[ERROR]);
         let unsupported = Failure::Connection(ConnectionFault::Store(StoreFault::Unsupported));
-        assert!(matches!(driver.event(), EventKind::Failed(it) if it.failure == unsupported));
+        assert_matches!(driver.event(), EventKind::Failed(it) if it.failure == unsupported);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests the lock on a fake clock, with a real server whose replies can get lost.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -99,10 +100,7 @@ impl TestBoard {
     fn acquire(&mut self) -> Lock<'_, TestBoard> {
         let mut lock = request(self, Wait::Forever);
         let event = next_event(&mut lock);
-        assert!(
-            matches!(event, Some(LeaseEvent::Acquired { .. })),
-            "{event:?}"
-        );
+        assert_matches!(event, Some(LeaseEvent::Acquired { .. }));
         lock
     }
 
@@ -152,13 +150,10 @@ fn lock_is_acquired_renewed_and_released_whichever_of_five_replies_get_lost() {
             let mut lock = board.acquire();
 
             let event = next_event(&mut lock);
-            assert!(
-                matches!(event, Some(LeaseEvent::Renewed { .. })),
-                "{event:?}"
-            );
+            assert_matches!(event, Some(LeaseEvent::Renewed { .. }));
             assert!(lock.is_held());
             let rival = TestBoard::new(&server).try_once();
-            assert!(matches!(rival, LeaseEvent::HeldByOther { .. }));
+            assert_matches!(rival, LeaseEvent::HeldByOther { .. });
 
             finish(lock);
             assert_eq!(token(&server), None, "{lost_replies:b}");
@@ -231,7 +226,7 @@ fn shared_lock_counts_as_held_and_other_errors_are_reported() {
         let mut admin = server.client().unwrap();
         admin.ok(&["ZADD", KEY, "1", "reader"]).unwrap();
         let event = TestBoard::new(&server).try_once();
-        assert!(matches!(event, LeaseEvent::HeldByOther { .. }), "{event:?}");
+        assert_matches!(event, LeaseEvent::HeldByOther { .. });
 
         admin.config_set("requirepass", "secret").unwrap();
         let denied = LeaseEvent::Failed(Failure::Server(ServerError::NoAuth));
@@ -265,7 +260,7 @@ fn release_keeps_the_lock_for_its_minimum_hold_time_even_if_it_is_retried() {
             next_event(&mut lock);
             lock.release();
             let end = next_event(&mut lock);
-            assert!(matches!(end, Some(LeaseEvent::Released { .. })), "{end:?}");
+            assert_matches!(end, Some(LeaseEvent::Released { .. }));
             finish(lock);
 
             let mut admin = server.client().unwrap();
@@ -287,10 +282,7 @@ fn full_server_renews_a_lock_but_grants_none() {
             .config_set("maxmemory", "1")
             .unwrap();
         let event = next_event(&mut lock);
-        assert!(
-            matches!(event, Some(LeaseEvent::Renewed { .. })),
-            "{event:?}"
-        );
+        assert_matches!(event, Some(LeaseEvent::Renewed { .. }));
 
         finish(lock);
         let full = LeaseEvent::Failed(Failure::Server(ServerError::OutOfMemory));

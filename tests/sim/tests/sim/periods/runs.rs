@@ -1,5 +1,6 @@
 //! Which starts of a job run it.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -186,7 +187,7 @@ fn change_of_the_clocks_causes_no_warning() {
             for minute in (hours.start * 60..hours.end * 60).step_by(15) {
                 let start = format!("{day}T{:02}:{:02}Z", minute / 60, minute % 60);
                 let outcome = job.run(period(text, zone), &start, Some(&start));
-                assert!(matches!(&*outcome, "ran" | "skipped"), "{text} at {start}");
+                assert_matches!(&*outcome, "ran" | "skipped", "{text} at {start}");
             }
         }
     }

@@ -1,5 +1,7 @@
 //! Errors name the address that cannot be reached.
 
+use std::assert_matches;
+
 use super::*;
 
 async fn assert_errors_contain(locks: &Locks, parts: [&str; 2]) {
@@ -12,7 +14,7 @@ async fn assert_errors_contain(locks: &Locks, parts: [&str; 2]) {
         locks.store_info().await.unwrap_err(),
     ] {
         let text = error.to_string();
-        assert!(matches!(error, Error::Unavailable(_)), "{text}");
+        assert_matches!(error, Error::Unavailable(_), "{text}");
         assert!(parts.iter().all(|part| text.contains(part)), "{text}");
         assert!(!text.contains("the server says"), "{text}");
     }

@@ -1,5 +1,6 @@
 //! Passwords that change, on a server, on a cluster and behind sentinels.
 
+use std::assert_matches;
 use std::future::{Future, pending};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -190,7 +191,7 @@ fn holder_and_waiter_live_through_rotations_whichever_side_is_late() {
         }
         lock.release().await.unwrap();
         it.world.sleep(secs(2)).await;
-        assert!(matches!(waiter.take(), Some(Ok(_))), "{it:?}");
+        assert_matches!(waiter.take(), Some(Ok(_)), "{it:?}");
     });
 }
 
@@ -207,12 +208,9 @@ fn refusal_is_temporary_for_a_while_and_the_login_is_repeated_every_two_seconds(
             it.world.sleep(secs(290)).await;
             assert!(waiter.take().is_none(), "{it:?}");
             it.world.sleep(secs(60)).await;
-            assert!(
-                matches!(waiter.take(), Some(Err(Error::Denied(_)))),
-                "{it:?}"
-            );
+            assert_matches!(waiter.take(), Some(Err(Error::Denied(_))), "{it:?}");
             let result = locks.try_acquire("other").await;
-            assert!(matches!(result, Err(Error::Denied(_))), "{it:?} {result:?}");
+            assert_matches!(result, Err(Error::Denied(_)), "{it:?} {result:?}");
             assert!(
                 (100..185).contains(&it.failures()),
                 "{it:?} {}",
@@ -277,7 +275,7 @@ fn wrong_password_at_the_start_fails_at_once() {
         everywhere(|it| async move {
             it.require("second");
             let result = it.connect(config(&it)).await;
-            assert!(matches!(result, Err(Error::Denied(_))), "{it:?} {result:?}");
+            assert_matches!(result, Err(Error::Denied(_)), "{it:?} {result:?}");
             assert!(it.world.now() < AT_ONCE, "{it:?}");
         });
     }

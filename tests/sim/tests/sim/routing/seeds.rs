@@ -1,5 +1,7 @@
 //! The first map of a client whose URL has several seeds or sentinels.
 
+use std::assert_matches;
+
 use tenure_client::runtime::connect_with;
 
 use super::*;
@@ -21,7 +23,7 @@ fn rule_s21_seeds_of_different_clusters_are_refused() {
             client.spawn(driver);
             for _ in 0..3 {
                 let error = locks.lock("a").wait(secs(20)).acquire().await.unwrap_err();
-                assert!(matches!(error, Error::Misconfigured(_)), "{error:?}");
+                assert_matches!(error, Error::Misconfigured(_));
                 assert!(!error.to_string().contains("says"), "{error}");
                 for seed in ["other0:6379", "c0:6379"] {
                     assert!(error.to_string().contains(seed), "{error}");

@@ -1,5 +1,6 @@
 //! A waiter that was told "taken" outlasts errors, on a server, on a cluster and behind sentinels.
 
+use std::assert_matches;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -101,7 +102,7 @@ fn waiter_asks_every_two_seconds_and_gets_the_lock_after_the_errors() {
             it.owner.no_password();
             it.owner.delete("lock:n");
             it.world.sleep(secs(4)).await;
-            assert!(matches!(waiter.take(), Some(Ok(_))));
+            assert_matches!(waiter.take(), Some(Ok(_)));
             assert_eq!(it.words(), ["interrupted", "repeat", "acquired"]);
             let log = it.log.1.lock().unwrap();
             let errors = &log[..log.len() - 1];
@@ -128,7 +129,7 @@ fn errors_end_the_wait_five_minutes_after_the_latest_answer() {
         }
         it.world.sleep(secs(21)).await;
         for waiter in waiters {
-            assert!(matches!(waiter.take(), Some(Err(Error::Denied(_)))));
+            assert_matches!(waiter.take(), Some(Err(Error::Denied(_))));
         }
     });
 }
@@ -145,7 +146,7 @@ fn wait_ends_in_time_with_the_error_and_never_with_taken() {
             it.world.sleep(end - secs(4) - it.world.now()).await;
             assert!(waiter.take().is_none());
             it.world.sleep(secs(4) + ms(1)).await;
-            assert!(matches!(waiter.take(), Some(Err(Error::Denied(_)))));
+            assert_matches!(waiter.take(), Some(Err(Error::Denied(_))));
             assert_eq!(it.words().last(), Some(&"failed"));
         });
     }
@@ -158,10 +159,10 @@ fn first_attempt_and_errors_about_the_lock_stay_final() {
         it.world.sleep(secs(1)).await;
         it.owner.make_list("lock:n");
         it.world.sleep(secs(1)).await;
-        assert!(matches!(waiter.take(), Some(Err(Error::Misconfigured(_)))));
+        assert_matches!(waiter.take(), Some(Err(Error::Misconfigured(_))));
         it.deny();
         let began = it.world.now();
-        assert!(matches!(it.locks.acquire("n").await, Err(Error::Denied(_))));
+        assert_matches!(it.locks.acquire("n").await, Err(Error::Denied(_)));
         assert!(it.world.now() - began < secs(2));
         assert_eq!(it.words(), ["failed", "failed"]);
     });
@@ -197,7 +198,7 @@ fn drain_and_close_end_an_interrupted_wait_at_once() {
             }
             it.world.sleep(ms(1)).await;
             assert!(it.world.now() - began < AT_ONCE);
-            assert!(matches!(waiter.take(), Some(Err(Error::Closed))));
+            assert_matches!(waiter.take(), Some(Err(Error::Closed)));
             assert_eq!(it.words(), ["interrupted", "failed"]);
         });
     }

@@ -1,5 +1,6 @@
 //! Outcomes that the caller causes: it drops a guard, shuts a runtime down, or is suspended.
 
+use std::assert_matches;
 use std::future::Future as _;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::pin::{Pin, pin};
@@ -114,7 +115,7 @@ fn after_the_runtime_ended(kind: ServerVersion) -> Result<(), Failure> {
         drop(runtime);
         // The work may still be running. So the lock is reported as lost, but the key stays.
         assert!(!lock.is_held());
-        assert!(matches!(lock.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Closed));
+        assert_matches!(lock.check(), Err(Error::Lost(lost)) if lost.cause == Cause::Closed);
         assert!(client.exists(&key)?);
         let began = Instant::now();
         if round % 4 < 2 {
@@ -157,29 +158,18 @@ fn runtime_ended_with_locks_in_use(kind: ServerVersion) -> Result<(), Failure> {
         let lost = pin!(lock.lost());
         drop(runtime);
         let mut task = Task::from_waker(Waker::noop());
-        assert!(matches!(
-            poll_once(&mut waiting),
-            Poll::Ready(Err(Error::Closed))
-        ));
-        assert!(matches!(lost.poll(&mut task), Poll::Ready(lost) if lost.cause == Cause::Closed));
+        assert_matches!(poll_once(&mut waiting), Poll::Ready(Err(Error::Closed)));
+        assert_matches!(lost.poll(&mut task), Poll::Ready(lost) if lost.cause == Cause::Closed);
         command_log.clear()?;
         let tried = pin!(locks.try_acquire("another")).poll(&mut task);
-        assert!(
-            matches!(tried, Poll::Ready(Err(Error::Closed))),
-            "{tried:?}"
-        );
+        assert_matches!(tried, Poll::Ready(Err(Error::Closed)));
         let mut waited = Box::pin(locks.acquire("another"));
-        assert!(matches!(
-            poll_once(&mut waited),
-            Poll::Ready(Err(Error::Closed))
-        ));
+        assert_matches!(poll_once(&mut waited), Poll::Ready(Err(Error::Closed)));
         let closed = pin!(locks.close()).poll(&mut task);
         assert!(closed.is_ready());
         assert_eq!(command_log.names("lock:another")?, [""; 0]);
         let released = pin!(lock.release()).poll(&mut task);
-        assert!(
-            matches!(released, Poll::Ready(Err(ReleaseError::Lost(lost))) if lost.cause == Cause::Closed)
-        );
+        assert_matches!(released, Poll::Ready(Err(ReleaseError::Lost(lost))) if lost.cause == Cause::Closed);
         wait_until_deleted(&mut client, &key_of(NAME))?;
     }
     Ok(())
@@ -266,15 +256,11 @@ fn runtime_is_blocked(kind: ServerVersion) -> Result<(), Failure> {
     let renewals = tenure.events().renewals();
     wake.send(())?;
     let lost = tenure.lost(&held, LONG)?;
-    assert!(
-        matches!(lost.cause, Cause::Expired { late_by } if late_by > Duration::ZERO),
-        "{lost:?}"
-    );
+    assert_matches!(lost.cause, Cause::Expired { late_by } if late_by > Duration::ZERO,
+        "{lost:?}");
     command_log.assert_no_commands(&key, lease / 4)?;
     tenure.wait(sleeping)??.ok();
-    assert!(
-        matches!(tenure.wait(lock.release())?, Err(ReleaseError::Lost(again)) if again == lost)
-    );
+    assert_matches!(tenure.wait(lock.release())?, Err(ReleaseError::Lost(again)) if again == lost);
     assert_eq!(tenure.events().count(ends_hold), 1);
     assert_eq!(tenure.events().renewals(), renewals);
     assert_eq!(client.get(&key)?.as_deref(), Some(&b"another's"[..]));

@@ -1,5 +1,6 @@
 //! Outcomes on a server that requires a password or restricts permissions.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tenure_client::{
@@ -72,7 +73,7 @@ fn denied_at_connect(
     let tenure = TestClient::start(url, |config| config)?;
     let error = tenure.wait(tenure.locks().ready())?.err();
     let error = error.ok_or("unexpectedly connected")?;
-    assert!(matches!(&error, Error::Denied(_)), "{error:?}");
+    assert_matches!(&error, Error::Denied(_));
     assert_hides_password(&error);
     let code = match expected {
         ServerError::NoAuth => "NOAUTH",
@@ -172,7 +173,7 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
         .find(|waited| !matches!(waited, Ok(Err(Error::Unavailable(_)))))
         .ok_or("no reply within the wait")??;
     assert_eq!(client.get(&key)?, token);
-    assert!(matches!(waited, Err(Error::Taken { .. })), "{waited:?}");
+    assert_matches!(waited, Err(Error::Taken { .. }));
 
     // Scripts need read permission. Without it, renewal and release work only where the server has
     // a native command for them.
@@ -184,7 +185,7 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
         renewed?;
         assert!(client.pttl(&key)? > Some(MINUTE / 2), "not renewed");
     } else {
-        assert!(matches!(renewed, Err(Error::Denied(_))), "{renewed:?}");
+        assert_matches!(renewed, Err(Error::Denied(_)));
         assert!(lock.is_held());
     }
     if may_release {
@@ -205,7 +206,7 @@ fn to_read(kind: ServerVersion) -> Result<(), Failure> {
         drop(lock);
     } else {
         let lost = tenure.lost(&lock, LONG)?;
-        assert!(matches!(lost.cause, Cause::Expired { .. }), "{lost:?}");
+        assert_matches!(lost.cause, Cause::Expired { .. }, "{lost:?}");
     }
     let ended = eventually(LONG, || matches!(client.exists(&key), Ok(false)));
     assert!(ended, "the key still exists");

@@ -1,5 +1,6 @@
 //! Compares the commands that inspect a server: `SCAN`, `CONFIG GET`, `INFO` and `TIME`.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::rng::Rng;
@@ -245,10 +246,7 @@ fn compare_info_and_time(server: &Server, pair: &mut ServerPair) -> Result<(), F
         };
         assert_eq!(parts.len(), 2);
         for part in parts {
-            assert!(
-                matches!(&part, Reply::Bulk(digits) if digits.iter().all(u8::is_ascii_digit)),
-                "{part:?}"
-            );
+            assert_matches!(&part, Reply::Bulk(digits) if digits.iter().all(u8::is_ascii_digit));
         }
     }
     Ok(())
