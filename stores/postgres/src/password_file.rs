@@ -1,7 +1,6 @@
 //! The password file of libpq, with lines such as `host:port:database:user:password`.
 
 use std::env;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -54,7 +53,7 @@ pub(crate) fn explain(file: Option<&str>, host: &Host) -> Option<String> {
 fn read(file: &Path, host: &Host) -> io::Result<String> {
     // As in libpq, a file that others can read is ignored.
     #[cfg(unix)]
-    if std::os::unix::fs::MetadataExt::mode(&fs::metadata(file)?) & 0o077 != 0 {
+    if std::os::unix::fs::MetadataExt::mode(&file.metadata()?) & 0o077 != 0 {
         return Err(io::Error::other("it needs mode 600"));
     }
     let own_name = env::var("USER").or_else(|_| env::var("LOGNAME")).ok();
