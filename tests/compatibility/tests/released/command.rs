@@ -81,7 +81,7 @@ const SCRIPTS: &[Script] = &[
     ("tenure run a -c 'exit 7'", 7),
     ("tenure wait a", 0),
     ("tenure run a --limit 2 -- tenure status a --json", 0),
-    ("for job in true false; do tenure run a --once 1h --events-fd 3 -- $job 3>&1; done; tenure forget a --json || tenure release a --force --json", 0),
+    ("for job in true false; do tenure run a --once 1h --events-fd 3 -- $job 3>&1; done; tenure forget a --json", 0),
     ("tenure run a --once-per 1d --time-zone Europe/Berlin -- env; tenure status a --json", 0),
     ("once='tenure run a --once 1h --at-most-once --lease 2s --wait 1m'; $once -c 'kill -9 $PPID' || $once true", 65),
     ("tenure list --store \"redis://$REDIS?plain_keys=true&polling_only=true&tls=off\"", 0),
@@ -114,13 +114,28 @@ const SCRIPTS: &[Script] = &[
     ("tenure schedule a --once-per 1d --drain --grace 100ms --events-fd 3 -c 'kill $PPID; sleep 60' 3>&1 || exit", 143),
     ("tenure run a --store \"$SENTINELS?replicas=0\" -- true; tenure list --store \"redis://$REDIS?login_retry=slow\"", 0),
     ("tenure run a --signal-main --events-fd 3 -c 'kill $PPID; exec sleep 60' 3>&1 || exit", 143),
+    // Remembered runs.
+    ("tenure forget a --json; tenure run a --once-per 1mo -- true; tenure forget a --json; tenure run a --once-per 1mo -c 'exit 7'", 7),
+    ("tenure run a -- tenure forget a", 75),
+    ("tenure run a --once 1h -- true; tenure release a --force", 64),
+    ("once='tenure run a --once 1h --at-most-once --events-fd 3'; $once false 3>&1 || $once true 3>&1", 65),
+    // Cut lists, and refused logins.
+    ("tenure status crowd --store redis://$REDIS --json | grep '\"more_holders\":true' | grep '\"more_waiters\":true'", 0),
+    ("tenure doctor --store redis://nobody:wrong@$REDIS --json", 77),
+    // Names, durations, and the place of `--store`.
+    ("tenure run -7 -- tenure status -7 --json", 0),
+    ("for lease in '30 seconds' 1h30m 1.5d 2w PT30S; do tenure run a --lease \"$lease\" -- true; done", 0),
+    ("for timeout in 1.5s 1m30s PT30S; do tenure list --store \"redis://$REDIS?reply_timeout=$timeout\"; done", 0),
+    ("tenure run a true --store sqlite:a.db", 64),
+    // The settings of other clients.
+    ("for allow in true false; do tenure list --store \"$MYSQL&allowPublicKeyRetrieval=$allow\"; done", 0),
+    ("PGSSLMODE=verify-full PGSSLROOTCERT=$CA tenure list --store $POSTGRES_TLS; PGREQUIRESSL=1 tenure list --store $POSTGRES_TLS", 0),
+    ("PGSSLROOTCERT=system tenure list --store $POSTGRES_TLS", 64),
+    ("PGSERVICE=shop tenure list --store $POSTGRES_TLS", 64),
 ];
 
 /// What an upgrade step of the changelog takes out of the output of the scripts with this text.
-const REMOVED: [(&str, &[&str]); 2] = [
-    ("tenure forget", &[".freed: boolean", ".state: free"]),
-    ("tenure doctor --time-limit", &[".check: clock"]),
-];
+const REMOVED: &[(&str, &[&str])] = &[];
 
 /// The JSON fields whose values are fixed words, which scripts compare.
 const WORDS: [&str; 5] = ["check", "event", "reason", "state", "warnings"];
@@ -142,6 +157,7 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
     client
         .ok(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all"])
         .unwrap();
+    add_crowd(&redis);
     let authority = Authority::new().unwrap();
     let certificate = authority.server(&["locks.test", "127.0.0.1"]).unwrap();
     let tls = Server::setup(ServerVersion::Redis86).tls(&certificate, &authority, "yes");
@@ -225,6 +241,25 @@ fn names_are_the_variables_and_the_fields_with_their_types_and_words() {
         "exit.locks.fence: number",
     ];
     assert_eq!(names(output), expected.map(String::from).into());
+}
+
+/// Gives the lock `crowd` more holders and waiters than Redis lists.
+fn add_crowd(redis: &Server) {
+    // In the year 2100.
+    const END_MS: &str = "4102444800000";
+    let mut client = redis.client().unwrap();
+    for number in 0..=100 {
+        let holder = format!("tn1:p:1:holder.{number:032x}.1");
+        let waiter = format!("1000 tn1:w:1:waiter.{number:032x}.0");
+        for (key, member) in [
+            ("lock:crowd", &holder),
+            ("lock:{lock:crowd}:queue", &waiter),
+            ("lock:{lock:crowd}:alive", &waiter),
+        ] {
+            client.ok(&["ZADD", key, END_MS, member]).unwrap();
+            client.ok(&["PEXPIREAT", key, END_MS]).unwrap();
+        }
+    }
 }
 
 /// Returns the subcommands and flags in the help of a command, such as `run --wait VALUE`.

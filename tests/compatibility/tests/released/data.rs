@@ -79,6 +79,9 @@ const READ_FORMAT_3: &str = r#"
     exits 65 new run begun --once 1h --at-most-once -- true
     new run later --once 1h -- true
     old run later --once 1h -- false
+    new forget done >&2
+    exits 3 old run done --once 1h --at-most-once -- sh -c 'exit 3'
+    exits 65 new run done --once 1h --at-most-once -- true
     # A daily job, in a zone in which it is about noon.
     daily="--once-per 1d --wait 1m --time-zone $(printf Etc/GMT%+d $(($(date -u +%-H) - 12)))"
     exits 3 new run daily $daily -- sh -c 'exit 3'
@@ -87,7 +90,7 @@ const READ_FORMAT_3: &str = r#"
     new run daily $daily -- false
     new status daily --done-within 1h --json >status
     grep -q '"exit_status":3' status
-    old release daily --force >&2
+    old forget daily >&2
     new run daily $daily -- rm retried
     test ! -e retried
     old run daily $daily -- false
@@ -113,7 +116,9 @@ const SCRIPTS: [(&str, &str); 4] = [
 
 #[test]
 fn released_sqlite_files_open_whole() {
-    check("sqlite:locks.db".into());
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("locks.db");
+    check(format!("sqlite:{}", file.display()));
 }
 
 #[test]

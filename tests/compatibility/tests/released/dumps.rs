@@ -1,4 +1,4 @@
-//! Opens dumps of the tables that earlier releases wrote, in the older formats.
+//! Opens dumps of the tables that earlier releases wrote.
 //!
 //! The other stores have no schema, and the last release writes their keys of every format.
 
@@ -10,7 +10,7 @@ use tenure_support::servers::{mysql, postgres};
 use crate::shell::{self, Version::Current};
 
 /// What each format adds to a dump, and how this command must find it.
-const READ: [&str; 3] = [
+const READ: [&str; 4] = [
     r#"
     exits() { wanted=$1 status=0; shift; "$@" || status=$?; test $status = $wanted; }
     new status held --json | grep '"old@' | grep -q "\"fence\":$FENCE"
@@ -29,6 +29,10 @@ const READ: [&str; 3] = [
     new run done --once 1h -- false
     exits 65 new run begun --once 1h --at-most-once -- true
     "#,
+    r#"
+    new status report --json | grep '"last_success"' | grep '"last_failure"' | grep -q '"exit_status":3'
+    new list --jobs --json | grep -q '"name":"report"'
+    "#,
 ];
 
 /// Needs the tables of all formats, which this command must add.
@@ -40,7 +44,7 @@ const GO_ON: &str = r#"
 
 #[test]
 fn dumped_sqlite_files_open_whole() {
-    for format in 1..=3 {
+    for format in 1..=4 {
         let dump = read("sqlite", format);
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("locks.db");

@@ -22,8 +22,7 @@ const FRAGMENTS: &[Fragment] = &[
         around: Some((
             "use std::{error::Error, process::ExitCode, time::Duration};
             use tenure_client::Config;
-            use tenure_core::config::{LeaseConfig, Wait};
-            use tenure_core::{driver::Step, leases::{EventKind, Options}};
+            use tenure_core::{EventKind, LeaseConfig, Options, Step, Tick, Wait};
             use tenure_event_loops::{TcpHost, arguments};",
             "",
         )),
@@ -32,23 +31,26 @@ const FRAGMENTS: &[Fragment] = &[
         page: "docs/event-loops.md",
         start: "let fenced",
         around: Some((
-            "use tenure_core::config::{LeaseConfig, Wait};
-            use tenure_core::{driver::Step, leases::{EventKind, Options}};
+            "use tenure_core::{EventKind, LeaseConfig, Options, Step, Wait};
             let host = tenure_event_loops::TcpHost::new(String::new())?;
             let mut driver = given::<tenure_client::Config>().step_driver(host)?;
-            let lease: LeaseConfig = given();
-            let Step::Lock(event) = driver.step() else { panic!() };",
+            let (lease, cursor, is_due, is_stopping): (LeaseConfig, u64, bool, bool) = given();",
             "Ok::<_, Box<dyn std::error::Error>>(())",
         )),
     },
     Fragment {
         page: "docs/http.md",
-        start: "let mut transaction",
+        start: "// Features `postgres` and `sqlx` of tenure.",
         around: Some((
-            "let (pool, key): (sqlx::PgPool, tenure_http::IdempotencyKey) = given();
+            "use std::time::Duration;
+            use axum::{Router, routing::post};
+            use tenure_http::{IdempotencyKey, IdempotencyLayer};
+            #[derive(Clone)] struct User(String);
+            async fn pay(_: IdempotencyKey) {}
             async fn insert_payment(_: &mut sqlx::PgTransaction<'_>) -> sqlx::Result<String> { given() }
+            let (pool, key): (sqlx::PgPool, IdempotencyKey) = given();
             async {",
-            END_OF_ASYNC,
+            "anyhow::Ok::<Router>(app) };",
         )),
     },
     Fragment {
@@ -56,14 +58,6 @@ const FRAGMENTS: &[Fragment] = &[
         start: "// Features `postgres` and `sqlx`.",
         around: Some((
             "let (pool, keep): (sqlx::PgPool, std::time::Duration) = given(); async {",
-            END_OF_ASYNC,
-        )),
-    },
-    Fragment {
-        page: "docs/replicas.md",
-        start: "let lock =",
-        around: Some((
-            "use std::time::Duration; let locks: tenure::Locks = given(); async {",
             END_OF_ASYNC,
         )),
     },
@@ -87,18 +81,10 @@ const FRAGMENTS: &[Fragment] = &[
             "use std::time::Duration;
             use tenure::postgres::transaction::lock_with;
             use tenure::{TransactionLockOptions, telemetry};
-            struct Busy;
-            impl<E: std::error::Error> From<E> for Busy { fn from(_: E) -> Busy { Busy } }
             let transaction: tokio_postgres::Transaction<'_> = given();
             async {",
-            "Ok(()) };",
+            END_OF_ASYNC,
         )),
-    },
-    // diesel
-    Fragment {
-        page: "docs/session-locks.md",
-        start: "struct Db",
-        around: None,
     },
     // sqlx 0.8
     Fragment {
@@ -155,10 +141,11 @@ pub(crate) fn program(page: &Path, text: &str) -> Option<String> {
     has_code.then(|| program + "\nfn given<T>() -> T { unimplemented!() }\n")
 }
 
-/// Returns the code of a line, which rustdoc may hide.
+/// Returns the code of a line, which rustdoc may hide, or for which a comment stands.
 fn reveal(line: &str) -> &str {
     match line.trim_start() {
         "#" => "",
+        "// As above." => "_ => {}",
         code => code.strip_prefix("# ").unwrap_or(line),
     }
 }

@@ -34,8 +34,6 @@ const PAGES: [&str; 3] = ["README.md", "docs/*.md", "examples/**/README.md"];
 /// The other members of the workspace turn on their features.
 const OTHER_CRATES: &[(&str, &str)] = &[
     ("anyhow", "1"),
-    ("async-std", "1"),
-    ("async-trait", "0.1"),
     ("axum", "0.8"),
     ("bytes", "1"),
     ("embassy-futures", "0.1"),
@@ -46,7 +44,6 @@ const OTHER_CRATES: &[(&str, &str)] = &[
     ("metrics-exporter-prometheus", "0.19"),
     ("mio", "1"),
     ("mysql_async", "0.37"),
-    ("opentelemetry", "0.33"),
     ("oracledb", "26.0.0-beta.5"),
     ("redis", "1"),
     ("redis-protocol", "6"),
@@ -66,9 +63,6 @@ const OTHER_CRATES: &[(&str, &str)] = &[
     ("tracing", "0.1"),
     ("turmoil", "0.7"),
 ];
-
-/// The features of the release that no user doc offers.
-const UNDOCUMENTED_FEATURES: [&str; 1] = ["cells"];
 
 const MANIFEST: &str = r#"
 [package]
@@ -150,8 +144,7 @@ fn dependencies() -> String {
         let new = current.iter().find(|it| it.name == *name);
         let new = new.unwrap_or_else(|| panic!("{name} is no longer published"));
         let path = Path::new("..").join(&new.folder);
-        let mut features = old.features.clone();
-        features.retain(|feature| !UNDOCUMENTED_FEATURES.contains(&feature.as_str()));
+        let features = &old.features;
         lines += &format!("{name} = {{ path = {path:?}, features = {features:?} }}\n");
     }
     lines

@@ -1,13 +1,16 @@
 //! Gives a user only the rights that the release has documented. With them, this command must behave
 //! like the released one, and the calls of this library must work.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tenure_blocking::{BlockingLocks, Config, Error, LockOptions, open_with};
+use tenure_compatibility::target_folder;
 use tenure_support::servers::{etcd, kubernetes, mysql, postgres};
-use tenure_support::{Server, ServerVersion, assert_in_time};
+use tenure_support::{Sentinels, Server, ServerVersion, assert_in_time};
 
 use crate::command::names;
 use crate::shell::{self, Version};
@@ -17,6 +20,11 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// The rights for plain locks on Redis 8.4 and newer.
 const REDIS_LOCKS: &str = "+set +delex +eval +evalsha +get +pexpire";
 const REDIS_FAIR: &str = "+eval +evalsha +get +set +del +time +pttl +zrange +zrangebyscore +zscore +zadd +zrem +pexpireat";
+const REDIS_SHARED: &str = "+type +zcard +zremrangebyscore +zrank";
+/// The rights for all commands of `tenure`, on Redis 8.4 and newer.
+const REDIS_ALL: &str = "+delex +set +get +del +getrange +pttl +pexpire +pexpireat +type +eval +evalsha +time +info +scan \
+    +zadd +zrem +zrange +zrangebyscore +zremrangebyscore +zscore +zcard +zrank +wait +select +client|tracking +client|caching";
+const SENTINEL: &str = "+sentinel|master +sentinel|get-master-addr-by-name +subscribe &+switch-master &+elected-leader";
 
 /// Something for which the release has documented rights.
 struct Feature {
@@ -30,9 +38,7 @@ struct Feature {
     calls: fn(&BlockingLocks, &BlockingLocks, &str) -> Result<(), Error>,
 }
 
-/// `status` and `release` may warn of the runs that they cannot read, so their messages are
-/// dropped.
-static FEATURES: [Feature; 9] = [
+static FEATURES: [Feature; 13] = [
     Feature {
         takes_locks: true,
         redis: &[],
@@ -59,9 +65,23 @@ static FEATURES: [Feature; 9] = [
     },
     Feature {
         takes_locks: true,
-        redis: &[REDIS_FAIR, "+type +zcard +zremrangebyscore +zrank"],
+        redis: &[REDIS_FAIR, REDIS_SHARED],
         script: "tenure run $NAME --shared -- tenure run $NAME --store $APP --shared -- true",
         calls: |app, _, name| hold(app, name, LockOptions::new().limit(2)),
+    },
+    Feature {
+        takes_locks: true,
+        redis: &["+eval +evalsha +get +set"],
+        script: "for job in true false; do
+            tenure run $NAME --once-per 52w -E 0 --events-fd 3 -- $job 3>&1
+        done",
+        calls: |app, _, name| {
+            for value in [1_u32, 2] {
+                assert_eq!(app.once(name, HOUR, |_| Ok::<_, Error>(value))?.value, 1);
+            }
+            assert!(app.last_run(name)?.is_some());
+            Ok(())
+        },
     },
     Feature {
         takes_locks: true,
@@ -70,10 +90,26 @@ static FEATURES: [Feature; 9] = [
             tenure run $NAME --once-per 52w --at-most-once -E 0 --events-fd 3 -- $job 3>&1
         done",
         calls: |app, _, name| {
-            for value in [1_u32, 2] {
-                assert_eq!(app.once(name, HOUR, |_| Ok::<_, Error>(value))?.value, 1);
-            }
-            assert!(app.last_run(name)?.is_some());
+            app.once(name, HOUR, |_| Ok::<_, Error>(()))?;
+            assert!(app.forget(name)?);
+            Ok(())
+        },
+    },
+    Feature {
+        takes_locks: true,
+        // The command inspects the lock first.
+        redis: &["+eval +evalsha +get +set +del", "+getrange +pttl"],
+        script: "tenure run $NAME --once 1h -- true; tenure forget $NAME --json
+            tenure run $NAME --once 1h -- touch again; test -e again",
+        calls: |app, _, name| app.forget(name).map(drop),
+    },
+    Feature {
+        takes_locks: false,
+        redis: &["+getrange +pttl +get", "+zrangebyscore +time"],
+        script: "tenure run $NAME --store $ADMIN --limit 2 -- tenure status $NAME --store $APP --json",
+        calls: |app, admin, name| {
+            let _held = admin.request(name).limit(2).acquire()?;
+            assert_eq!(app.inspect(name)?.unwrap().limit, Some(2));
             Ok(())
         },
     },
@@ -102,10 +138,21 @@ static FEATURES: [Feature; 9] = [
         takes_locks: false,
         // The command inspects the lock first.
         redis: &["+eval +evalsha +get +pttl +del +set", "+getrange"],
-        script: "exec 2>/dev/null; tenure run $NAME --store $ADMIN --at-least 1h -- true
+        script: "tenure run $NAME --store $ADMIN --at-least 1h -- true
             tenure release $NAME --force --json",
         calls: |app, admin, name| {
             let _held = admin.acquire(name)?;
+            assert!(app.force_release(name)?.is_some());
+            Ok(())
+        },
+    },
+    Feature {
+        takes_locks: false,
+        // The command inspects the lock first.
+        redis: &[REDIS_FAIR, REDIS_SHARED, "+getrange"],
+        script: "tenure run $NAME --store $ADMIN --shared -c 'kill -9 $PPID' || tenure release $NAME --force --json",
+        calls: |app, admin, name| {
+            let _held = admin.request(name).shared().acquire()?;
             assert!(app.force_release(name)?.is_some());
             Ok(())
         },
@@ -132,6 +179,53 @@ fn released_rights_suffice_on_redis() {
         client.ok(&Vec::from_iter(words)).unwrap();
         check(feature, &app, &server.url());
     }
+}
+
+#[test]
+fn released_rights_suffice_behind_sentinels() {
+    let all = Sentinels::start(ServerVersion::Redis86).unwrap();
+    let on_servers = format!("~lock:* {REDIS_ALL}");
+    for (servers, rights) in [(all.servers(), &*on_servers), (all.sentinels(), SENTINEL)] {
+        let command = format!("ACL SETUSER app reset on >secret {rights}");
+        let command = Vec::from_iter(command.split(' '));
+        for server in servers {
+            server.client().unwrap().ok(&command).unwrap();
+        }
+    }
+    let url = all.url().replace("://", "://app:secret@");
+    check_all(&format!(
+        "{url}?sentinel_username=app&sentinel_password=secret"
+    ));
+
+    // Without some of these rights, locks work but are unsafe in a failover.
+    for server in all.servers().iter().chain(all.sentinels()) {
+        let refusals = server.client().unwrap().ok(&["ACL", "LOG"]).unwrap();
+        assert_eq!(refusals.text(), "");
+    }
+}
+
+/// The example `shards` reads the cursor of each shard, and writes it after four items.
+#[test]
+fn released_rights_suffice_for_fenced_writes() {
+    let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
+    let mut client = server.client().unwrap();
+    let command =
+        format!("ACL SETUSER app reset on >secret ~lock:* {REDIS_ALL} ~cursor:* +hget +hset");
+    client.ok(&Vec::from_iter(command.split(' '))).unwrap();
+    let mut worker = Command::new("timeout")
+        .arg("120")
+        .arg(target_folder().join("debug/shards"))
+        .args([&format!("redis://app:secret@{}", server.addr()), "worker"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(worker.stdout.take().unwrap()).lines();
+    let has_written = lines.any(|line| line.unwrap().starts_with("shard 0 item 4 "));
+    // This closes its input, which ends it.
+    let status = worker.wait().unwrap();
+    assert!(has_written && status.success(), "{status}");
+    assert_eq!(client.ok(&["EXISTS", "cursor:0"]).unwrap().text(), "1");
 }
 
 #[test]
