@@ -223,7 +223,7 @@ fn scripts_get_the_released_statuses_variables_and_fields_from_the_released_urls
         });
         let gone = Vec::from_iter(released.difference(&current));
         let removed = REMOVED.iter().find(|(text, _)| script.contains(text));
-        let expected = removed.map_or(&[][..], |(_, names)| names);
+        let expected = removed.map_or_default(|(_, names)| *names);
         if gone != expected {
             complaints.push(format!("{script}\n  gone: {gone:?}, not {expected:?}"));
         }

@@ -106,7 +106,7 @@ const FRAGMENTS: &[Fragment] = &[
 pub(crate) fn program(page: &Path, text: &str) -> Option<String> {
     let is_rust_file = page.extension().is_some_and(|extension| extension == "rs");
     let mut lines = text.lines().map(|line| match line.strip_prefix("//!") {
-        Some(comment) if is_rust_file => comment.strip_prefix(' ').unwrap_or(comment),
+        Some(comment) if is_rust_file => comment.trim_prefix(' '),
         None if is_rust_file => "",
         _ => line,
     });

@@ -12,7 +12,7 @@ use tenure_support::servers::mysql::{galera, on_both};
 use crate::shell::{self, Version::Released};
 
 const LIMIT: usize = 4;
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 /// Each holder has a file, and counts the files. A writer must be alone.
 const OLD_HOLDERS: &str = r#"

@@ -32,7 +32,7 @@ fn late_result_serves_the_release_and_leaves_its_runs_alone() {
                 Ok::<_, Error>(())
             };
             let request = locks.request(name).lease(Duration::from_secs(3));
-            scope.spawn(move || request.once(Duration::from_secs(3_600), work).unwrap());
+            scope.spawn(move || request.once(Duration::from_hours(1), work).unwrap());
         }
     });
     assert_eq!(
@@ -40,7 +40,7 @@ fn late_result_serves_the_release_and_leaves_its_runs_alone() {
         b"paid\n"
     );
     proxy.refuse(false);
-    assert!(!locks.drain(Duration::from_secs(60)).unwrap().stored);
+    assert!(!locks.drain(Duration::from_mins(1)).unwrap().stored);
     assert_eq!(old("old run quiet --once 1h echo paid").stdout, b"");
     assert!(
         old("old status retried --json | grep -q old@")

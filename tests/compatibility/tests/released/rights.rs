@@ -15,7 +15,7 @@ use tenure_support::{Sentinels, Server, ServerVersion, assert_in_time};
 use crate::command::names;
 use crate::shell::{self, Version};
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The rights for plain locks on Redis 8.4 and newer.
 const REDIS_LOCKS: &str = "+set +delex +eval +evalsha +get +pexpire";
