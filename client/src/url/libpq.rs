@@ -114,8 +114,6 @@ fn default_file(name: &str, variable: Environment<'_>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use crate::url::Url;
     use crate::url::tests::assert_settings;
 
@@ -187,6 +185,8 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn authority_in_the_home_folder_is_used_only_if_tls_is_required() {
+        use std::fs;
+
         let home = tempfile::tempdir().unwrap();
         let file = home.path().join(".postgresql/root.crt");
         fs::create_dir(file.parent().unwrap()).unwrap();
