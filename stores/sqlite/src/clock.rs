@@ -63,7 +63,7 @@ impl Machine {
             offset_us: numbers.next()?.ok()? * 1_000_000 + numbers.next()?.ok()? / 1_000,
             read_us: || {
                 let time = clock_gettime(ClockId::Boottime);
-                time.tv_sec * 1_000_000 + time.tv_nsec / 1_000
+                std::time::Duration::try_from(time).map_or(0, |it| it.as_micros() as i64)
             },
         })
     }
