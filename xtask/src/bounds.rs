@@ -15,8 +15,8 @@ use crate::workspace;
 const FEATURES: &str = "'blocking', 'calendar', 'macros', 'metrics', 'opentelemetry', \
     'postgres', 'serde', 'sqlite', 'tls', 'tracing'";
 
-/// The oldest libsqlite3-sys gives a bound that is too low.
-const RAISED_BOUND: &str = "cc = '1.1.6'";
+/// The bounds that libsqlite3-sys and tokio-postgres give are too low.
+const RAISED_BOUNDS: &str = "cc = '1.1.6'\nasync-trait = '0.1.67'";
 
 /// Programs that pass the types of their own rusqlite to Tenure.
 const SQLITE_PROGRAMS: [&str; 2] = [
@@ -56,7 +56,7 @@ fn program(root: &Path, rusqlite: &str) -> String {
         "tenure = {{ path = {root:?}, features = [{FEATURES}] }}
         rusqlite = '{rusqlite}'
         tokio = {{ version = '1', features = ['macros', 'rt-multi-thread'] }}
-        {RAISED_BOUND}\n"
+        {RAISED_BOUNDS}\n"
     );
     for (index, file) in SQLITE_PROGRAMS.iter().enumerate() {
         let path = root.join(file);
