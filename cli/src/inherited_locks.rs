@@ -12,9 +12,7 @@ use tenure::blocking::BlockingLock;
 /// The environment variable in which `tenure run` lists its locks for nested runs. The list
 /// contains only hashes, so that it does not reveal names or tokens.
 ///
-/// The list has two entries for each lock: `HASH` and `HASH/LIMIT`, where `LIMIT` is the maximum
-/// number of holders. This version reads only the second. A nested `tenure` 0.1.11 also needs the
-/// first, or it would wait for its own parent.
+/// The entry of a lock is `HASH/LIMIT`, where `LIMIT` is the maximum number of holders.
 pub(crate) const LOCK_LIST_VARIABLE: &str = "TENURE_HELD";
 
 /// Returns whether this process was started by a `tenure run`, directly or indirectly.
@@ -84,7 +82,7 @@ pub(crate) fn held_locks_env_value<'a>(
     let entry = |lock: &BlockingLock| {
         let token = lock.token()?;
         let hash = fingerprint(lock.name(), token_without_secret(token.as_str())?);
-        Some(format!("{hash} {hash}/{limit}"))
+        Some(format!("{hash}/{limit}"))
     };
     let new_entries = locks.filter_map(entry);
     let entries: Vec<String> = [inherited_lock_list()]
@@ -96,7 +94,7 @@ pub(crate) fn held_locks_env_value<'a>(
 
 /// Returns how many more locks fit into `TENURE_HELD`. Linux allows 128 KiB for one variable.
 pub(crate) fn max_new_locks(limit: u32) -> usize {
-    let entry = format!(" {0} {0}/{limit}", fingerprint(b"", ""));
+    let entry = format!(" {}/{limit}", fingerprint(b"", ""));
     let used = format!("{LOCK_LIST_VARIABLE}={}\0", inherited_lock_list());
     (128 * 1024_usize).saturating_sub(used.len()) / entry.len()
 }

@@ -140,7 +140,7 @@ fn endless_file_is_refused_and_its_path_is_escaped() {
 
 #[test]
 fn thousands_of_locks_need_no_threads_and_too_many_are_refused_before_connecting() {
-    let names = Vec::from_iter((0..3_700).map(|number| format!("--also={number}")));
+    let names = Vec::from_iter((0..6_900).map(|number| format!("--also={number}")));
     let run = |url: &str, count| {
         let also = names.iter().take(count).map(String::as_str);
         capped(
@@ -152,10 +152,10 @@ fn thousands_of_locks_need_no_threads_and_too_many_are_refused_before_connecting
         )
     };
     let redis = Redis::start();
-    assert_eq!(run(&redis.url(), 3_600), (0, String::new()));
-    let (status, text) = run("redis+unix:///no/such/socket", 3_700);
+    assert_eq!(run(&redis.url(), 6_800), (0, String::new()));
+    let (status, text) = run("redis+unix:///no/such/socket", 6_900);
     assert!(
-        status == 64 && text.contains("at most 3640 locks"),
+        status == 64 && text.contains("at most 6897 locks"),
         "{text}"
     );
 }
