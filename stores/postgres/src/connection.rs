@@ -1,6 +1,6 @@
 //! The connection to the server: sends statements and messages, and waits for their replies.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,6 +42,7 @@ pub(crate) struct PostgresConnection {
     /// The statements of [messages](crate::message) that the session has prepared. `None` if a
     /// pooler may change the session.
     pub(crate) prepared: Option<RefCell<HashSet<u64>>>,
+    pinned_schema: OnceCell<String>,
 }
 
 impl PostgresConnection {
@@ -59,6 +60,7 @@ impl PostgresConnection {
             survey,
             is_subscribed: Cell::new(false),
             prepared: None,
+            pinned_schema: OnceCell::new(),
         })
     }
 
@@ -66,6 +68,25 @@ impl PostgresConnection {
     /// executed the last statement. With a pooler, it differs from the announced one.
     pub(crate) fn is_pooled(&self, serving: i32) -> bool {
         self.login.process != Some(serving)
+    }
+
+    /// Returns [`is_pooled`](Self::is_pooled) as a condition in SQL.
+    pub(crate) fn is_pooled_sql(&self) -> String {
+        format!("pg_backend_pid() <> {}", self.login.process.unwrap_or(0))
+    }
+
+    /// Makes later messages select this schema, whose name is quoted for SQL. A pooler gives each
+    /// message any session, in which the application may have set its own search path.
+    pub(crate) fn pin_schema(&self, schema: Option<&str>) {
+        let statement = format!(";set local search_path = {}", schema.unwrap_or("''"));
+        let result = self.pinned_schema.set(statement);
+        debug_assert!(result.is_ok(), "a connection stays in its schema");
+    }
+
+    /// Returns `;` and the statement that a message needs before it names a table. It is empty on a
+    /// direct connection.
+    pub(crate) fn select_schema(&self) -> &str {
+        self.pinned_schema.get().map_or("", String::as_str)
     }
 
     /// Returns how the connection is protected, and what each host answered when it was opened.

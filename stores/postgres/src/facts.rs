@@ -2,7 +2,7 @@
 //! missing.
 
 use tenure_client::engine::Bytes;
-use tokio_postgres::Row;
+use tokio_postgres::SimpleQueryRow;
 
 use crate::error::PostgresError;
 use crate::row_security;
@@ -73,7 +73,7 @@ pub(crate) fn read(table: &PostgresTable<'_>) -> Result<Vec<(Bytes, Bytes)>, Pos
     rows.extend(table.query(STANDBY)?);
     rows.extend(table.query(STANDBYS)?);
 
-    let text = |row: &Row, column| row.get::<_, Option<&str>>(column).map(Bytes::from);
+    let text = |row: &SimpleQueryRow, column: usize| row.get(column).map(Bytes::from);
     let facts = rows.iter().filter_map(|row| text(row, 0).zip(text(row, 1)));
     let hidden = row_security::hidden_tables(table)?.join(", ");
     let hidden = (!hidden.is_empty()).then(|| ("hidden_tables".into(), hidden.as_str().into()));

@@ -25,7 +25,11 @@ const HIDDEN_TABLES: &str = "select distinct name::text
 pub(crate) fn hidden_tables(table: &PostgresTable<'_>) -> Result<Vec<String>, PostgresError> {
     match table.query(HIDDEN_TABLES) {
         Err(error) if error.fault == StoreFault::Denied => Ok(Vec::new()),
-        rows => Ok(rows?.iter().map(|row| row.get(0)).collect()),
+        rows => Ok(rows?
+            .iter()
+            .filter_map(|row| row.get(0))
+            .map(String::from)
+            .collect()),
     }
 }
 

@@ -1,12 +1,15 @@
 //! Decides in which schema the tables are, and creates them. Clients that use different schemas do
 //! not exclude each other.
 
-use tenure_client::StoreFault;
-use tokio_postgres::types::Type;
+use tenure_client::internal::search_path;
+use tenure_client::{DatabaseUrl, StoreFault};
 
-use crate::connection::Param;
-use crate::error::PostgresError;
-use crate::table::{CREATE_TABLES, PostgresTable, create_results, finish_tables};
+use crate::error::{self, PostgresError};
+use crate::message::bytes;
+use crate::table::{
+    CREATE_TABLES, GREETING, Greeting, PostgresTable, create_results, finish_tables,
+    schema_of_locks,
+};
 
 /// Lets only one client create the tables at a time, because `create table if not exists` fails if
 /// it runs twice at once. With `read committed`, the second client sees what the first one has
@@ -42,47 +45,67 @@ const REFUSE_MISSING_SCHEMA: &str = "do $$ begin if current_schema() is null the
       raise invalid_schema_name using message = 'no schema has been selected';
     end if; end $$;";
 
-/// Selects the schema in which the session finds the tables or would create them: as a name, and in
-/// quotes. Also selects the search path.
-const CURRENT: &str = "select name, '\"' || replace(name, '\"', '\"\"') || '\"', current_setting('search_path') from (select coalesce(
-    (select nspname from pg_class c join pg_namespace n on n.oid = relnamespace where c.oid = to_regclass('tenure_locks')),
-    current_schema(), '')::text as name) s";
-
-/// Returns the schema of the tables, in quotes.
-pub(crate) fn current(table: &PostgresTable<'_>) -> Result<Option<String>, PostgresError> {
-    let rows = table.connection.query(table.timeout, CURRENT, Vec::new())?;
-    Ok(rows.first().map(|row| row.get(1)))
-}
-
-/// Makes the session use this search path.
-pub(crate) fn select(table: &PostgresTable<'_>, path: &str) -> Result<(), PostgresError> {
-    let sql = "select set_config('search_path', $1, false)";
-    let path: Param = (Box::new(path.to_owned()), Type::TEXT);
-    table
-        .connection
-        .query(table.timeout, sql, vec![path])
-        .map(drop)
-}
-
-/// Checks that the session has this search path already. A pooler gives each statement another
-/// session, and may ignore `options`.
-pub(crate) fn check_behind_pooler(
+/// Selects the schema for a new connection, and reads the greeting there. `known` is the schema of
+/// an earlier connection.
+pub(crate) fn select(
     table: &PostgresTable<'_>,
-    path: &str,
-) -> Result<(), PostgresError> {
-    let rows = table.connection.query(table.timeout, CURRENT, Vec::new())?;
-    let mut names = rows
-        .iter()
-        .flat_map(|row| (0..3).map(|column| row.get::<_, &str>(column)));
-    let squash = |text: &str| text.replace([' ', '\\'], "");
-    if names.any(|name| squash(name) == squash(path)) {
-        return Ok(());
+    url: &DatabaseUrl,
+    known: Option<&str>,
+) -> Result<Greeting, PostgresError> {
+    let is_pooled = table.connection.is_pooled_sql();
+    // Behind a pooler, the path ends with this message, so that the application never gets it.
+    let set_path = |path: &str| {
+        let (.., path) = bytes("", Some(path.as_bytes()));
+        format!("select set_config('search_path', convert_from({path}, 'UTF8'), {is_pooled})")
+    };
+    let greet_after =
+        |sql: String| table.read_greeting(&table.query(&format!("{sql};{GREETING}"))?);
+
+    let greeting = if let Some(path) = known.or(url.setting("search_path")) {
+        greet_after(set_path(path))?
+    } else if let Some(path) = search_path(url) {
+        // The server applies `options` itself, but a pooler may ignore them.
+        let set_path = set_path(&path.replace('\\', ""));
+        greet_after(format!("{set_path} where {is_pooled}"))?
+    } else {
+        match greet_without_a_path(table)? {
+            (greeting, None) => greeting,
+            (_, Some(default)) => greet_after(set_path(&default))?,
+        }
+    };
+    if table.connection.is_pooled(greeting.process) {
+        table.connection.pin_schema(greeting.schema.as_deref());
     }
-    Err(PostgresError::advised(
-        StoreFault::WrongSettings,
-        format!("connect directly, or as a new user whose search_path is {path}"),
-        "a pooler cannot select a schema",
-    ))
+    Ok(greeting)
+}
+
+/// Reads the greeting with the session's path. If only the user's default path has the locks, also
+/// returns their schema.
+///
+/// The two paths differ only behind a pooler. The session's may come from the pooler's settings, or
+/// from an application, so neither is preferred.
+fn greet_without_a_path(
+    table: &PostgresTable<'_>,
+) -> Result<(Greeting, Option<String>), PostgresError> {
+    let results = table.query_all(&format!(
+        "{GREETING}; select {} from set_config('search_path', null, true) where {}",
+        schema_of_locks!(),
+        table.connection.is_pooled_sql()
+    ))?;
+    let [greeting, default] = &results[..] else {
+        return Err(error::closed());
+    };
+    let greeting = table.read_greeting(greeting)?;
+    let found = greeting.schema.as_deref().unwrap_or_default();
+    match default.first().and_then(|row| row.get(0)) {
+        Some(default) if !greeting.has_locks_table => Ok((greeting, Some(default.to_owned()))),
+        Some(default) if default != found => Err(PostgresError::advised(
+            StoreFault::WrongSettings,
+            "add schema=NAME to the URL, with the schema that the other clients use",
+            format!("the sessions of this pooler find locks in both {default} and {found}"),
+        )),
+        _ => Ok((greeting, None)),
+    }
 }
 
 /// Checks that a client that finds no tables has looked in the right schema. Otherwise, it would
@@ -93,8 +116,7 @@ pub(crate) fn check_without_tables(
 ) -> Result<(), PostgresError> {
     let check = second_set_check(is_schema_named);
     table
-        .connection
-        .message(table.timeout, format!("{check}{REFUSE_MISSING_SCHEMA}"))
+        .query(&format!("{check}{REFUSE_MISSING_SCHEMA}"))
         .map(drop)
 }
 
@@ -108,8 +130,7 @@ pub(crate) fn create_tables(
     let create = format!(
         "{ONE_AT_A_TIME}{REFUSE_DURING_RESTORE}{check}{USE_EXISTING_SCHEMA}{CREATE_TABLES}"
     );
-    let created = table.connection.message(table.timeout, create);
-    created.map(drop).map_err(|error| match error.fault {
+    table.query(&create).map(drop).map_err(|error| match error.fault {
         StoreFault::Denied => {
             let advice = "create the tables as another user, with the SQL from `tenure schema` or \
                 tenure_postgres::CREATE_TABLES";
@@ -125,7 +146,7 @@ pub(crate) fn create_results_table(table: &PostgresTable<'_>) -> bool {
     let create = format!(
         "set local lock_timeout = 500;{ONE_AT_A_TIME}{REFUSE_DURING_RESTORE}{USE_EXISTING_SCHEMA}{BECOME_OWNER}{create}"
     );
-    table.connection.message(table.timeout, create).is_ok()
+    table.query(&create).is_ok()
 }
 
 fn second_set_check(is_schema_named: bool) -> &'static str {

@@ -11,7 +11,7 @@ use tenure_client::engine::{
     Action, Bytes, ChangeNotifier, Command, Engine, KeyInfo, PollingSettings, Progress, QueueInfo,
     Reply, ResultChange, ServerClock, StoreError,
 };
-use tenure_client::internal::dial;
+use tenure_client::internal::{dial, search_path};
 use tenure_client::{Capabilities, Risk, StoreFault};
 use tenure_core::internal::keeps_connection;
 
@@ -58,7 +58,8 @@ pub(crate) struct Postgres {
     /// silent standby for another minute, so only this shows it.
     has_missed_standby: bool,
     has_connected: bool,
-    /// Where the first user has found the tables. A later user can have another search path.
+    /// Where the first login has found the tables, if a later one can have another search path: as
+    /// another user from a provider of credentials, or in a session of a pooler.
     first_schema: Option<String>,
     /// Since when the tables have been missing or incomplete.
     incomplete_since: Option<Instant>,
@@ -139,7 +140,9 @@ impl Postgres {
             timeout: until.saturating_duration_since(Instant::now()),
         };
 
-        let mut greeting = table.greet().map_err(|mut error| {
+        let url = &self.address.url;
+        let greeting = schema::select(&table, url, self.first_schema.as_deref());
+        let mut greeting = greeting.map_err(|mut error| {
             self.allow_for_restore(&mut error);
             error
         })?;
@@ -151,23 +154,10 @@ impl Postgres {
         self.lacks_standby =
             greeting.names_standby && facts::lacks_standby(&table).unwrap_or(false);
 
-        // Select the schema. Behind a pooler, the client can only check it. After a change, the
-        // greeting is read again, because the tables that it finds depend on the schema.
-        let first = self.first_schema.as_deref();
-        let path = tenure_client::internal::search_path(&self.address.url);
-        if self.is_pooled {
-            if let Some(path) = first.or(path) {
-                schema::check_behind_pooler(&table, path)?;
-            }
-        } else if let Some(path) = first.or(self.address.url.setting("search_path")) {
-            schema::select(&table, path)?;
-            greeting = table.greet()?;
-        }
-
         self.hides_results = greeting.has_row_security && row_security::check_locks(&table)?;
 
         // `$user` is another schema for each user.
-        let is_schema_named = path.is_some_and(|path| !path.contains("$user"));
+        let is_schema_named = search_path(url).is_some_and(|path| !path.contains("$user"));
         self.lacks_table = !self.creates_tables && !greeting.has_locks_table;
         if self.lacks_table {
             schema::check_without_tables(&table, is_schema_named)?;
@@ -187,12 +177,12 @@ impl Postgres {
                 }
                 error
             })?;
-            greeting.has_results_table = true;
+            greeting = table.greet()?;
         }
 
-        // A provider of credentials can change the user, who must then find the same tables.
-        if first.is_none() && !self.lacks_table && self.address.logins.has_provider() {
-            self.first_schema = schema::current(&table)?;
+        let may_change_path = self.is_pooled || self.address.logins.has_provider();
+        if may_change_path && self.first_schema.is_none() && !self.lacks_table {
+            self.first_schema = greeting.schema;
         }
 
         // Only a new client adds the table at once. If it vanishes later, a restore may be running.

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tenure_client::StoreFault;
 use tenure_client::engine::{Bytes, KeyInfo, QueueInfo, ServerClock};
 use tenure_client::internal::end_of_prefix;
-use tokio_postgres::{Row, SimpleQueryRow};
+use tokio_postgres::SimpleQueryRow;
 
 use crate::connection::PostgresConnection;
-use crate::decode::hex;
+use crate::decode::{hex, integer};
 use crate::error::{self, PostgresError};
 use crate::key_row::{PostgresKeyRow, state};
 use crate::message::{self, Message, Parameter, Rows, bytes, list};
@@ -80,7 +80,7 @@ create table if not exists tenure_queue (
 ", create_results!(), finish_tables!("'tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results'"));
 
 /// The oldest supported version. It is the first that has `as materialized`.
-const MIN_VERSION: i32 = 120_000;
+const MIN_VERSION: i64 = 120_000;
 
 macro_rules! now {
     () => {
@@ -141,10 +141,18 @@ macro_rules! statement {
 }
 pub(crate) use statement;
 
+/// The schema in which the session finds the locks, quoted for SQL, or null.
+macro_rules! schema_of_locks {
+    () => {
+        "(select relnamespace::regnamespace::text from pg_class where oid = to_regclass('tenure_locks'))"
+    };
+}
+pub(crate) use schema_of_locks;
+
 /// Checks for the tables, and reads what a new client must know. `create table if not exists` fails
 /// for a user who may not create tables, even if they exist. So it is only executed if they are
 /// missing.
-const GREETING: &str = concat!(
+pub(crate) const GREETING: &str = concat!(
     "select to_regclass('tenure_locks') is not null and to_regclass('tenure_holders') is not null
       and to_regclass('tenure_queue') is not null, pg_backend_pid(),
       current_setting('transaction_read_only') = 'on', current_setting('server_version_num')::int, ",
@@ -153,7 +161,8 @@ const GREETING: &str = concat!(
       (select relnamespace from pg_class where oid = to_regclass('tenure_results'))
       = (select relnamespace from pg_class where oid = to_regclass('tenure_locks')), false),
       current_setting('synchronous_standby_names') <> '', exists (select from
-        unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results']) name where row_security_active(to_regclass(name)::oid))"
+        unnest(array['tenure_locks', 'tenure_holders', 'tenure_queue', 'tenure_results']) name where row_security_active(to_regclass(name)::oid)),
+      coalesce(", schema_of_locks!(), ", quote_ident(current_schema()))"
 );
 
 /// Subscribes to notifications of forced releases. Also prevents the server from closing an idle
@@ -223,11 +232,13 @@ pub(crate) struct Greeting {
     /// Whether `tenure_results` is in the schema of the locks. One in another schema belongs to
     /// other locks.
     pub(crate) has_results_table: bool,
-    pub(crate) version: i32,
+    pub(crate) version: i64,
     /// Whether the server is set up to wait for a synchronous standby.
     pub(crate) names_standby: bool,
     /// Whether row-level security applies to this user on one of the tables.
     pub(crate) has_row_security: bool,
+    /// The schema in which the session finds the tables or would create them, quoted for SQL.
+    pub(crate) schema: Option<String>,
 }
 
 /// A connection on which statements are executed, with a timeout for each.
@@ -239,22 +250,29 @@ pub(crate) struct PostgresTable<'a> {
 
 impl PostgresTable<'_> {
     pub(crate) fn greet(&self) -> Result<Greeting, PostgresError> {
-        let rows = self.query(GREETING)?;
+        self.read_greeting(&self.query(GREETING)?)
+    }
+
+    /// Reads the rows of [`GREETING`].
+    pub(crate) fn read_greeting(&self, rows: &Rows) -> Result<Greeting, PostgresError> {
         let row = rows.first().ok_or_else(error::closed)?;
-        if row.get::<_, i32>(3) < MIN_VERSION {
+        let is_true = |column: usize| row.get(column) == Some("t");
+        let version = integer(row.get(3));
+        if version < MIN_VERSION {
             let text = "use PostgreSQL 12 or newer: this server is older";
             return Err(PostgresError::new(StoreFault::Unusable, text));
         }
-        self.clock.handle_reply(row.get(4));
+        self.clock.handle_reply(integer(row.get(4)));
         Ok(Greeting {
-            has_tables: row.get(0),
-            has_locks_table: row.get(5),
-            has_results_table: row.get(6),
-            version: row.get(3),
-            names_standby: row.get(7),
-            has_row_security: row.get(8),
-            process: row.get(1),
-            is_read_only: row.get(2),
+            has_tables: is_true(0),
+            process: integer(row.get(1)) as i32,
+            is_read_only: is_true(2),
+            version,
+            has_locks_table: is_true(5),
+            has_results_table: is_true(6),
+            names_standby: is_true(7),
+            has_row_security: is_true(8),
+            schema: row.get(9).map(String::from),
         })
     }
 
@@ -334,10 +352,19 @@ impl PostgresTable<'_> {
         message::execute(self.connection, self.timeout, poll).map(keys_of)
     }
 
-    /// Executes a statement that does not use the tables.
-    pub(crate) fn query(&self, sql: &'static str) -> Result<Vec<Row>, PostgresError> {
+    /// Executes statements in the schema of the tables, without preparing them. Returns the rows of
+    /// the last one.
+    pub(crate) fn query(&self, sql: &str) -> Result<Rows, PostgresError> {
+        Ok(self.query_all(sql)?.pop().unwrap_or_default())
+    }
+
+    /// Like [`query`](Self::query), with the rows of each statement.
+    pub(crate) fn query_all(&self, sql: &str) -> Result<Vec<Rows>, PostgresError> {
+        let sql = format!("{};{sql}", self.connection.select_schema());
+        let sql = sql.trim_start_matches(';').to_owned();
         self.clock.record_send_time();
-        self.connection.query(self.timeout, sql, Vec::new())
+        let reply = self.connection.message(self.timeout, sql)?;
+        Ok(message::rows_by_statement(reply))
     }
 
     pub(crate) fn execute(

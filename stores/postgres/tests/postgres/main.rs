@@ -10,6 +10,7 @@ mod hosts;
 mod leases;
 mod neighbours;
 mod newer_pooler;
+mod pooled_schemas;
 mod pooler;
 mod rebuilds;
 mod schemas;
