@@ -3,6 +3,7 @@
 --
 -- Each message is one transaction: the settings, the row locks, the commands, and the end. A single plain command
 -- needs no row locks. Forced releases and results leave out the end, so they wait for the disk.
+-- Behind a pooler, the settings end with `set local search_path`.
 -- A read is first executed with nulls, to wait for its tables. Words in capitals are parameters:
 --
 --   KEY, KEYS        the key of a lock, and the keys of a batch
@@ -93,7 +94,7 @@ encode(request.token, 'hex') as token, request.until_us, request.fence,
 encode(case when request.note_until_us > clock.now_us then request.note end, 'hex') as note, clock.now_us,
 matches and has_written as is_replaced,
 new_fence,
-case when matches and has_written and releases then
+case when matches and has_written and new_token is null then
 pg_notify('tenure_released', encode(asked_key, 'hex'))::text
 end,
 case when matches and has_written and new_token is not null then set_config('tenure.durable', 'on', true) end
@@ -149,8 +150,10 @@ where token = OLD and key = KEY
 returning encode(OLD, 'hex') as token, until_us, fence,
 encode(case when note_until_us > now_us then note end, 'hex') as note, now_us,
 true as is_replaced, null as new_fence,
-case when RELEASE = 1 then pg_notify('tenure_released', encode(key, 'hex'))::text end,
 set_config('tenure.durable', 'on', true);
+
+-- Notify after a minimum hold has begun, in a message of its own
+select set_config('synchronous_commit', 'off', true), pg_notify('tenure_released', encode(key, 'hex')) from unnest(KEYS) key;
 
 -- Read a lock
 with clock as materialized (select (extract(epoch from statement_timestamp()) * 1000000)::bigint as now_us),

@@ -12,7 +12,7 @@ use tenure_client::engine::{Action, AfterRelease, Command, Reply};
 
 use crate::decode::integer;
 use crate::error::{Cause, PostgresError};
-use crate::message::{self, Message, Rows};
+use crate::message::{self, Message, Rows, list};
 use crate::row_locks::{self, Waiting};
 use crate::table::PostgresTable;
 use crate::{fair, plain, shared};
@@ -50,6 +50,9 @@ pub(crate) const WAIT_FOR_DISK: &str = concat!(
     local_disk!(),
     ", true) where current_setting('synchronous_commit') in ('off', 'local')"
 );
+
+/// Tells the waiting clients that these locks end earlier than their leases, and skips the disk.
+pub(crate) const NOTIFY: &str = "select set_config('synchronous_commit', 'off', true), pg_notify('tenure_released', encode(key, 'hex')) from unnest(KEYS) key";
 
 /// A key, and the positions of its commands in the batch.
 type KeyCommands<'a> = (&'a [u8], Vec<usize>);
@@ -113,11 +116,8 @@ fn split_into_transactions<'a>(
     // Releases get a transaction of their own. From its first notification to its commit, a
     // transaction blocks all others that notify. So it should not wait for the disk, as a minimum
     // hold does.
-    let is_release = |at: &usize| match commands[*at].action {
-        Action::Release { after_release, .. } => {
-            !matches!(after_release, AfterRelease::KeepLocked(_))
-        }
-        _ => false,
+    let is_release = |at: &usize| {
+        matches!(commands[*at].action, Action::Release { .. }) && !is_minimum_hold(&commands[*at])
     };
     let (releases, others) = short_keys
         .into_iter()
@@ -129,6 +129,16 @@ fn split_into_transactions<'a>(
     parts
 }
 
+fn is_minimum_hold(command: &Command<'_>) -> bool {
+    matches!(
+        command.action,
+        Action::Release {
+            after_release: AfterRelease::KeepLocked(_),
+            ..
+        }
+    )
+}
+
 /// Commands that are being executed, and the replies that they have got so far.
 struct Batch<'a> {
     table: &'a PostgresTable<'a>,
@@ -138,7 +148,7 @@ struct Batch<'a> {
     replies: Replies,
 }
 
-impl Batch<'_> {
+impl<'a> Batch<'a> {
     fn time_left(&self) -> Duration {
         self.until.saturating_duration_since(Instant::now())
     }
@@ -163,6 +173,7 @@ impl Batch<'_> {
             layouts.push(Layout::write(&mut message, self.commands, keys, waiting));
             messages.push(message);
         }
+        messages.extend(self.notification_of_minimum_holds(parts, lock_timeout));
 
         table.clock.record_send_time();
         let results = message::execute_all(table.connection, self.time_left(), &messages);
@@ -187,6 +198,22 @@ impl Batch<'_> {
             }
         }
         has_timed_out
+    }
+
+    /// Returns the message that notifies for the minimum holds, whose own commit waits for the disk.
+    /// Nobody reads its reply: at worst, a waiter tries once too often, or at the end of the lease.
+    fn notification_of_minimum_holds(
+        &self,
+        parts: &[Vec<KeyCommands<'_>>],
+        lock_timeout: Duration,
+    ) -> Option<Message<'a>> {
+        let positions = parts.iter().flatten().flat_map(|(_, positions)| positions);
+        let commands = positions.map(|at| &self.commands[*at]);
+        let mut holds = commands.filter(|it| is_minimum_hold(it)).peekable();
+        holds.peek()?;
+        let mut message = Message::new(self.table.connection, lock_timeout);
+        message.add_unprepared(NOTIFY, &[list("KEYS", holds.map(|it| Some(it.key)))]);
+        Some(message)
     }
 }
 

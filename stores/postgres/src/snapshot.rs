@@ -8,6 +8,7 @@ const HEAD: &str = "\
 --
 -- Each message is one transaction: the settings, the row locks, the commands, and the end. A single plain command
 -- needs no row locks. Forced releases and results leave out the end, so they wait for the disk.
+-- Behind a pooler, the settings end with `set local search_path`.
 -- A read is first executed with nulls, to wait for its tables. Words in capitals are parameters:
 --
 --   KEY, KEYS        the key of a lock, and the keys of a batch
@@ -27,7 +28,7 @@ const HEAD: &str = "\
 
 #[test]
 fn statements_are_those_of_the_snapshot() {
-    let commands: [(&str, &[&str]); 17] = [
+    let commands: [(&str, &[&str]); 18] = [
         ("The settings", &[message::SETTINGS, message::SEND_WARNINGS]),
         ("Row locks", &[row_locks::CREATE, row_locks::MARK]),
         (
@@ -45,6 +46,10 @@ fn statements_are_those_of_the_snapshot() {
         (
             "Remove or replace a token, as a single command",
             &[plain::RELEASE_ONE, plain::SWAP_ONE],
+        ),
+        (
+            "Notify after a minimum hold has begun, in a message of its own",
+            &[batch::NOTIFY],
         ),
         ("Read a lock", &[plain::READ]),
         ("Acquire a fair lock", &[fair::ACQUIRE]),

@@ -74,8 +74,8 @@ select
   STATE,
   matches and has_written as is_replaced,
   new_fence,
-  -- A release notifies waiting clients. A new token makes the commit wait for the disk.
-  case when matches and has_written and releases then
+  -- A free lock notifies waiting clients. A new token makes the commit wait for the disk.
+  case when matches and has_written and new_token is null then
     pg_notify('tenure_released', encode(asked_key, 'hex'))::text
   end,
   case when matches and has_written and new_token is not null then DURABLE end

@@ -15,5 +15,4 @@ where token = OLD and key = KEY
 returning encode(OLD, 'hex') as token, until_us, fence,
   encode(case when note_until_us > now_us then note end, 'hex') as note, now_us,
   true as is_replaced, null as new_fence,
-  case when RELEASE = 1 then pg_notify('tenure_released', encode(key, 'hex'))::text end,
   DURABLE

@@ -109,6 +109,14 @@ impl Request {
         })
     }
 
+    pub(crate) fn begin_minimum_hold(&self) -> Command<'_> {
+        self.command(Action::Release {
+            attempts: &[1],
+            holder_token_count: 1,
+            after_release: AfterRelease::KeepLocked(LONG),
+        })
+    }
+
     fn whole_life(&self) -> [Command<'_>; 3] {
         [self.acquire(), self.renew(), self.release()]
     }
