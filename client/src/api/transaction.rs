@@ -29,6 +29,7 @@ pub struct TransactionLockOptions {
     wait: Wait,
     metric_name: Option<&'static str>,
     observers: Vec<Arc<dyn Observer>>,
+    allows_repeatable_read: bool,
 }
 
 impl TransactionLockOptions {
@@ -42,6 +43,16 @@ impl TransactionLockOptions {
     /// The database ends the wait, so this does not limit the wait for a server that is silent.
     pub fn wait(mut self, wait: impl Into<Wait>) -> TransactionLockOptions {
         self.wait = wait.into();
+        self
+    }
+
+    /// Allows a lock in a transaction of PostgreSQL with `repeatable read`, which is refused by
+    /// default. This suits a report that needs one snapshot, and locks only to run alone.
+    ///
+    /// Such a transaction may not see what the previous holder has committed. So the lock protects
+    /// no decision that depends on its reads.
+    pub fn allow_repeatable_read(mut self) -> TransactionLockOptions {
+        self.allows_repeatable_read = true;
         self
     }
 
@@ -155,6 +166,7 @@ pub struct TransactionRequest {
     limit: Duration,
     started_at: Instant,
     has_ended: bool,
+    allows_repeatable_read: bool,
 }
 
 impl TransactionRequest {
@@ -181,7 +193,13 @@ impl TransactionRequest {
             },
             started_at: Instant::now(),
             has_ended: false,
+            allows_repeatable_read: options.allows_repeatable_read,
         }
+    }
+
+    /// Returns whether the caller has set [`TransactionLockOptions::allow_repeatable_read`].
+    pub fn allows_repeatable_read(&self) -> bool {
+        self.allows_repeatable_read
     }
 
     /// Returns how long the next statement may wait, rounded up. 0 means that it must not wait.

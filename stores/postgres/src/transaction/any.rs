@@ -36,6 +36,7 @@ use tenure_client::internal::{InTransaction, TransactionRequest, locked_or_taken
 use tenure_client::once::{Keep, Once, Value};
 use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
+use super::refusals::checked;
 use crate::results::in_transaction::{
     claim_sql, record_sql, roll_back_sql, store_sql, tenant_and_record, undo_sql,
 };
@@ -76,7 +77,8 @@ pub async fn lock<S: Statements>(
     transaction: &mut S,
     name: impl AsRef<[u8]>,
 ) -> Result<(), S::Error> {
-    let sql = format!("select pg_advisory_xact_lock('{}'::int8)", lock_id(name));
+    let id = checked_id(name.as_ref(), false);
+    let sql = format!("select pg_advisory_xact_lock({id})");
     transaction
         .execute(&format!("{CHECK_TRANSACTION}; {sql}"))
         .await
@@ -90,7 +92,8 @@ pub async fn try_lock<S: Statements>(
     transaction: &mut S,
     name: impl AsRef<[u8]>,
 ) -> Result<(), TransactionLockError<S::Error>> {
-    locked_or_taken(lock_if_free(transaction, name.as_ref()).await?)
+    let id = checked_id(name.as_ref(), false);
+    locked_or_taken(lock_if_free(transaction, &id).await?)
 }
 
 /// Locks a name with a time limit and observers: see [`lock_with`](super::lock_with).
@@ -103,45 +106,49 @@ pub async fn lock_with<S: Statements>(
     options: &TransactionLockOptions,
 ) -> Result<HoldTimer, TransactionLockError<S::Error>> {
     let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
+    let id = checked_id(name.as_ref(), call.allows_repeatable_read());
     loop {
-        let locked = lock_within(transaction, name.as_ref(), call.next_wait_ms()).await;
+        let locked = lock_within(transaction, &id, call.next_wait_ms()).await;
         if let Some(timer) = call.handle(locked)? {
             return Ok(timer);
         }
     }
 }
 
-/// Returns whether the name is locked now.
-async fn lock_if_free<S: Statements>(transaction: &mut S, name: &[u8]) -> Result<bool, S::Error> {
-    let sql = format!(
-        "select pg_try_advisory_xact_lock('{}'::int8)::text",
-        lock_id(name)
-    );
+/// Returns the expression for the id of a name.
+fn checked_id(name: &[u8], allows_repeatable_read: bool) -> String {
+    checked(
+        &format!("'{}'::int8", lock_id(name)),
+        allows_repeatable_read,
+    )
+}
+
+/// Returns whether the id is locked now.
+async fn lock_if_free<S: Statements>(transaction: &mut S, id: &str) -> Result<bool, S::Error> {
+    let sql = format!("select pg_try_advisory_xact_lock({id})::text");
     let is_locked = select_after(transaction, CHECK_TRANSACTION, &sql).await?;
     Ok(is_locked.as_deref() == Some("true"))
 }
 
 async fn lock_within<S: Statements>(
     transaction: &mut S,
-    name: &[u8],
+    id: &str,
     wait_ms: u32,
 ) -> Result<bool, S::Error> {
-    let is_locked = lock_if_free(transaction, name).await?;
+    let is_locked = lock_if_free(transaction, id).await?;
     if is_locked || wait_ms == 0 {
         return Ok(is_locked);
     }
-    transaction
-        .execute(&wait_sql(lock_id(name), wait_ms))
-        .await?;
-    lock_if_free(transaction, name).await
+    transaction.execute(&wait_sql(id, wait_ms)).await?;
+    lock_if_free(transaction, id).await
 }
 
 /// Returns a statement that waits for a lock. Its timeout does not abort the transaction.
-fn wait_sql(id: i64, wait_ms: u32) -> String {
+fn wait_sql(id: &str, wait_ms: u32) -> String {
     format!(
         "do $$ declare own_timeout text := current_setting('lock_timeout'); begin
         perform set_config('lock_timeout', '{wait_ms}', true);
-        perform pg_advisory_xact_lock('{id}'::int8);
+        perform pg_advisory_xact_lock({id});
         perform set_config('lock_timeout', own_timeout, true);
         exception when lock_not_available then null; end $$"
     )

@@ -40,7 +40,7 @@ pub async fn lock(
 /// See [`lock`].
 pub async fn lock_by_id(transaction: &mut Transaction<'_, Postgres>, id: i64) -> Result<(), Error> {
     // Do not use a named statement, because a pooler may not know the name.
-    let locked = query(LOCK).bind(id).persistent(false);
+    let locked = query(LOCK.as_str()).bind(id).persistent(false);
     locked.execute(&mut **transaction).await.map(drop)
 }
 
@@ -63,7 +63,7 @@ pub async fn try_lock_by_id(
     transaction: &mut Transaction<'_, Postgres>,
     id: i64,
 ) -> Result<(), TransactionLockError<Error>> {
-    let locked = query_scalar(TRY_LOCK).bind(id).persistent(false);
+    let locked = query_scalar(TRY_LOCK.as_str()).bind(id).persistent(false);
     locked_or_taken(locked.fetch_one(&mut **transaction).await?)
 }
 

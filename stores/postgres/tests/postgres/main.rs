@@ -13,6 +13,7 @@ mod newer_pooler;
 mod pooled_schemas;
 mod pooler;
 mod rebuilds;
+mod refused_locks;
 mod schemas;
 mod sessions;
 mod shared;
