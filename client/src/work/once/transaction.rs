@@ -8,6 +8,7 @@ use std::time::UNIX_EPOCH;
 use tenure_core::store::Bytes;
 
 use super::tenant::Tenant;
+use crate::MAX_NAME_LENGTH;
 use crate::config::Config;
 use crate::os::host::host_label;
 use crate::types::error::Error;
@@ -15,6 +16,49 @@ use crate::types::outcome::{Once, Origin};
 use crate::work::results::keep::Keep;
 use crate::work::results::record::{Record, Terms};
 use crate::work::results::value::Value;
+
+/// The options of `once` in a transaction. Pass them in place of `keep`.
+///
+/// ```
+/// # use tenure_client as tenure;
+/// use std::time::Duration;
+/// use tenure::TransactionOnceOptions;
+///
+/// let options = TransactionOnceOptions::new(Duration::from_hours(24)).tenant("acme");
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct TransactionOnceOptions {
+    keep: Keep,
+    tenant: Option<String>,
+}
+
+impl TransactionOnceOptions {
+    /// Returns options that keep the result for this duration or period.
+    pub fn new(keep: impl Into<Keep>) -> TransactionOnceOptions {
+        TransactionOnceOptions {
+            keep: keep.into(),
+            tenant: None,
+        }
+    }
+
+    /// Names the tenant, so that its results stay its own if its schema or database gets another
+    /// name. By default, the search path or the current database identifies it.
+    ///
+    /// Each tenant needs its own name, of 1 to 1,024 bytes, and must keep it. If the records already
+    /// exist, use the database or the first schema with which they were written. For example, pass
+    /// `v1` when the path changes from `v1, public` to `v2, public`.
+    pub fn tenant(mut self, name: impl Into<String>) -> TransactionOnceOptions {
+        self.tenant = Some(name.into());
+        self
+    }
+}
+
+impl<K: Into<Keep>> From<K> for TransactionOnceOptions {
+    fn from(keep: K) -> TransactionOnceOptions {
+        TransactionOnceOptions::new(keep)
+    }
+}
 
 /// One call of `once` in a transaction.
 #[derive(Debug)]
@@ -26,20 +70,28 @@ pub struct InTransaction {
     pub savepoint: String,
     _number: CallNumber,
     terms: Terms,
+    tenant_name: Option<String>,
 }
 
 impl InTransaction {
     /// Checks the arguments, and decides to which period the call belongs.
     ///
     /// # Errors
-    /// [`Error::Misconfigured`] if the name or `keep` is not valid.
-    pub fn new(name: &[u8], keep: &Keep) -> Result<InTransaction, Error> {
+    /// [`Error::Misconfigured`] if the name or an option is not valid.
+    pub fn new(name: &[u8], options: TransactionOnceOptions) -> Result<InTransaction, Error> {
+        if let Some(tenant) = &options.tenant
+            && !(1..=MAX_NAME_LENGTH).contains(&tenant.len())
+        {
+            let text = format!("the name of a tenant must have 1 to {MAX_NAME_LENGTH} bytes");
+            return Err(Error::invalid_input(text));
+        }
         let number = CallNumber::take();
         Ok(InTransaction {
             key: Config::in_memory().key(name)?,
             savepoint: format!("tenure_once_{}", number.0),
             _number: number,
-            terms: Terms::new(keep, unix_ms())?,
+            terms: Terms::new(&options.keep, unix_ms())?,
+            tenant_name: options.tenant,
         })
     }
 
@@ -49,9 +101,20 @@ impl InTransaction {
         record.filter(|record| self.terms.is_met_by(record))
     }
 
+    /// Returns the path of the record, unless that is known to be the tenant's own.
+    ///
+    /// # Errors
+    /// [`Error::Misconfigured`] if the caller and the record name different tenants.
+    pub fn other_path(&self, tenant: &Tenant, record: &Record) -> Result<Option<Tenant>, Error> {
+        tenant.other_path(
+            self.tenant_name.as_deref(),
+            record.label().unwrap_or_default(),
+        )
+    }
+
     /// Returns the record of a success, and for how many microseconds to keep it.
     pub fn success(&self, tenant: &Tenant, value: &impl Value) -> (Bytes, i64) {
-        let label = host_label() + &tenant.label();
+        let label = host_label() + &tenant.label(self.tenant_name.as_deref());
         let (record, keep) = self.terms.success(&label, unix_ms(), value);
         (record, keep.as_micros() as i64)
     }
@@ -104,7 +167,7 @@ mod tests {
 
     #[test]
     fn savepoints_have_only_as_many_names_as_calls_run_at_once() {
-        let call = || InTransaction::new(b"a", &Duration::from_mins(1).into()).unwrap();
+        let call = || InTransaction::new(b"a", Duration::from_mins(1).into()).unwrap();
         let mut names = BTreeSet::new();
         for _ in 0..1_300 {
             let [outer, inner] = [call(), call()];

@@ -101,7 +101,7 @@ macro_rules! define {
             >(
                 transaction: &mut K::Transaction<'_>,
                 name: impl AsRef<[u8]>,
-                keep: impl Into<Keep>,
+                keep: impl Into<TransactionOnceOptions>,
                 work: impl AsyncFnOnce(&mut K::Transaction<'_>) -> Result<T, E>,
             ) -> Result<Once<T>, E> {
                 warn_of_cluster(K::plain(transaction)).await?;

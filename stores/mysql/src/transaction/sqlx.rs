@@ -18,8 +18,10 @@ use ::sqlx::mysql::{MySqlConnection, MySqlDatabaseError, MySqlRow};
 use ::sqlx::{
     AssertSqlSafe, Connection as _, Error, Executor, MySql, MySqlPool, Row as _, Transaction,
 };
-use tenure_client::once::{Keep, Once, Value};
-use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
+use tenure_client::once::{Once, Value};
+use tenure_client::{
+    HoldTimer, TransactionLockError, TransactionLockOptions, TransactionOnceOptions,
+};
 
 use super::any::{self, SET_READ_COMMITTED, Statements};
 use super::kinds;
@@ -150,7 +152,7 @@ pub fn once<
 >(
     transaction: &'a mut impl given::AnyTransaction<'t, Kind = K>,
     name: impl AsRef<[u8]>,
-    keep: impl Into<Keep>,
+    keep: impl Into<TransactionOnceOptions>,
     work: impl AsyncFnOnce(&mut K::Transaction<'_>) -> Result<T, E>,
 ) -> impl Future<Output = Result<Once<T>, E>> {
     given::once::<T, E, K>(transaction.as_given(), name, keep, work)

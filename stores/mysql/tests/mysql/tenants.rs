@@ -4,20 +4,31 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, TxOpts};
-use tenure_client::Error;
+use tenure_client::{Error, TransactionOnceOptions};
 use tenure_mysql::transaction;
 use tenure_support::Failure;
 use tenure_support::servers::mysql::{Server, on_both};
 use tokio::runtime::Runtime;
 
+const DAY: Duration = Duration::from_hours(24);
+
 /// Pays as this tenant, after `sql` inside the work. Commits even after an error. The receipt is
 /// the name of the payer.
 fn pay(server: &Server, name: &str, tenant: &str, sql: &str) -> Result<String, Failure> {
+    pay_with(server, name, DAY.into(), tenant, sql)
+}
+
+fn pay_with(
+    server: &Server,
+    name: &str,
+    options: TransactionOnceOptions,
+    tenant: &str,
+    sql: &str,
+) -> Result<String, Failure> {
     Runtime::new().unwrap().block_on(async {
         let mut conn = Conn::from_url(server.url_of("root", tenant)).await?;
         let mut open = conn.start_transaction(TxOpts::default()).await?;
-        let day = Duration::from_hours(24);
-        let paid = transaction::once(&mut open, name, day, async |open| {
+        let paid = transaction::once(&mut open, name, options, async |open| {
             open.query_drop(sql).await?;
             open.query_drop("insert into a.payments values (1)").await?;
             Ok::<_, Failure>(tenant.to_owned())
@@ -60,5 +71,25 @@ fn tenant_never_gets_the_result_of_another_and_work_cannot_select_one() {
         assert_eq!(pay(server, "other", "b", "do 1").unwrap(), "b");
         let payments = server.sql("select cast(count(*) as char) from a.payments");
         assert_eq!(payments, ["4"]);
+    });
+}
+
+#[test]
+fn named_tenant_keeps_its_results_in_a_restored_database() {
+    on_both(|server| {
+        for database in ["a", "restored"] {
+            server.sql(&format!("create database {database}"));
+            server.session_in(database).sql(tenure_mysql::CREATE_TABLES);
+        }
+        server.sql("create table a.payments (id int)");
+        pay(server, "order", "a", "do 1").unwrap();
+        server.sql("insert into restored.tenure_results select * from a.tenure_results");
+
+        assert_refused(pay(server, "order", "restored", "do 1"));
+        let options = TransactionOnceOptions::new(DAY).tenant("a");
+        assert_eq!(
+            pay_with(server, "order", options, "restored", "do 1").unwrap(),
+            "a"
+        );
     });
 }

@@ -2,7 +2,6 @@
 //! the result is also its lock.
 
 use tenure_client::internal::{InTransaction, Tenant};
-use tenure_client::once::Value;
 
 use crate::decode::hex;
 use crate::message::bytes;
@@ -43,22 +42,58 @@ pub(crate) fn tenant_and_record(digits: &str) -> (Tenant, Option<Vec<u8>>) {
 /// Writes the record. With `repeatable read`, an update would also find a row that was deleted
 /// since the transaction began, and fail.
 ///
-/// If the work has selected another tenant, the record would go to another table, or name the wrong
-/// schema. Plain SQL cannot raise an error, so a cast of its text fails then.
-pub(crate) fn store_sql(call: &InTransaction, tenant: &Tenant, value: &impl Value) -> String {
-    let (record, keep_us) = call.success(tenant, value);
+/// If the path no longer begins with `path`, the record might go to another table. Plain SQL cannot
+/// raise an error, so a cast of its text fails then. [`leave_check_sql`] recovers from that.
+pub(crate) fn store_sql(
+    call: &InTransaction,
+    path: &Tenant,
+    record: &[u8],
+    keep_us: i64,
+) -> String {
     let savepoint = &call.savepoint;
     let key = literal(&call.key);
-    let record = literal(&record);
-    let tenant = literal(&tenant.0);
+    let record = literal(record);
+    let path = literal(&[&path.0[..], b","].concat());
     let now = write_time!();
     format!(
-        "insert into tenure_results (key, value, until_us) values ({key}, {record}, {now} +
-          case when convert_to({PATH}, 'UTF8') = {tenant} then {keep_us}
-          else ('the work of once must not change the schemas of its search path, which are now ' || {PATH})::int8 end)
+        "savepoint {savepoint}_path;
+        select (case when starts_with({PATH} || ',', convert_from({path}, 'UTF8')) then '0'
+          else 'Tenure: the work of once has changed its search path' end)::int8;
+        release savepoint {savepoint}_path;
+        insert into tenure_results (key, value, until_us) values ({key}, {record}, {now} + {keep_us})
           on conflict (key) do update set value = excluded.value, until_us = excluded.until_us;
         release savepoint {savepoint}"
     )
+}
+
+/// Keeps the work after the check of [`store_sql`] has failed. This fails after any other error.
+pub(crate) fn leave_check_sql(call: &InTransaction) -> String {
+    let savepoint = &call.savepoint;
+    format!("rollback to savepoint {savepoint}_path; release savepoint {savepoint}_path")
+}
+
+/// Selects the path, for [`tenant_and_record`].
+pub(crate) fn path_sql() -> String {
+    format!("select encode(convert_to({PATH}, 'UTF8'), 'hex')")
+}
+
+/// Selects both paths without the schemas that hide no table, in the form of [`record_sql`]. An
+/// extension's tables are no tenant's. A schema that is gone may have been one's, so it stays.
+pub(crate) fn relevant_schemas_sql(paths: [&Tenant; 2]) -> String {
+    let [first, second] = paths.map(|path| {
+        let path = literal(&path.0);
+        format!(
+            "encode(convert_to(btrim(array(
+              select name from unnest(('{{' || convert_from({path}, 'UTF8') || '}}')::name[]) with ordinality path (name, place)
+              left join pg_namespace n on nspname = name
+              where n.oid is null or exists (select from pg_depend d join pg_class c on c.oid = d.objid
+                where (d.refclassid, d.refobjid, d.classid) = ('pg_namespace'::regclass, n.oid, 'pg_class'::regclass)
+                  and relkind in ('r', 'p', 'f', 'v', 'm')
+                  and not exists (select from pg_depend e where (e.classid, e.objid, e.deptype) = (d.classid, c.oid, 'e')))
+              order by place)::text, '{{}}'), 'UTF8'), 'hex')"
+        )
+    });
+    format!("select {first} || ':' || {second}")
 }
 
 /// Undoes the work, and unlocks the row. This can be repeated.

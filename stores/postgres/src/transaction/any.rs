@@ -32,13 +32,16 @@
 
 use std::fmt::Display;
 
-use tenure_client::internal::{InTransaction, TransactionRequest, locked_or_taken};
-use tenure_client::once::{Keep, Once, Value};
-use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
+use tenure_client::internal::{InTransaction, Tenant, TransactionRequest, locked_or_taken};
+use tenure_client::once::{Once, Value};
+use tenure_client::{
+    HoldTimer, TransactionLockError, TransactionLockOptions, TransactionOnceOptions,
+};
 
 use super::refusals::checked;
 use crate::results::in_transaction::{
-    claim_sql, record_sql, roll_back_sql, store_sql, tenant_and_record, undo_sql,
+    claim_sql, leave_check_sql, path_sql, record_sql, relevant_schemas_sql, roll_back_sql,
+    store_sql, tenant_and_record, undo_sql,
 };
 use crate::session::lock_id;
 
@@ -164,31 +167,36 @@ fn wait_sql(id: &str, wait_ms: u32) -> String {
 pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<S::Error>>(
     transaction: &mut S,
     name: impl AsRef<[u8]>,
-    keep: impl Into<Keep>,
+    keep: impl Into<TransactionOnceOptions>,
     work: impl AsyncFnOnce(&mut S) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
-    let call = InTransaction::new(name.as_ref(), &keep.into())?;
+    let call = InTransaction::new(name.as_ref(), keep.into())?;
     let digits = select_after(transaction, &claim_sql(&call), &record_sql(&call)).await?;
     let (tenant, record) = tenant_and_record(&digits.unwrap_or_default());
     if let Some(record) = call.done(record) {
         // Other callers need not wait for this transaction.
         transaction.execute(&undo_sql(&call)).await?;
-        tenant.check(&record)?;
+        if let Some(other) = call.other_path(&tenant, &record)?
+            && !is_same_tenant(transaction, &tenant, &other).await?
+        {
+            return Err(tenant.refuse(&other).into());
+        }
         return Ok(record.replay()?);
     }
 
     match work(transaction).await {
         Ok(value) => {
-            let error = match transaction
-                .execute(&store_sql(&call, &tenant, &value))
-                .await
-            {
-                Ok(()) => return Ok(InTransaction::ran(value)),
-                Err(error) => E::from(error),
+            let (record, keep_us) = call.success(&tenant, &value);
+            let Err(error) = store::<S, E>(transaction, &call, &tenant, &record, keep_us).await
+            else {
+                return Ok(InTransaction::ran(value));
             };
-            // Even if this fails, the caller gets an error of the driver, and must roll back.
-            let _ = undo::<S, E>(transaction, &call).await;
-            Err(error)
+            let undone = undo::<S, E>(transaction, &call).await;
+            match error {
+                // Even if the undo has failed, the caller must roll back after this error.
+                NotStored::Driver(error) => Err(error),
+                NotStored::OtherTenant => undone.and(Err(tenant.switched().into())),
+            }
         }
         Err(error) => {
             // After a failed undo, a commit can silently become a rollback.
@@ -196,6 +204,57 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
             Err(error)
         }
     }
+}
+
+/// Why the record of a success was not written.
+enum NotStored<E> {
+    Driver(E),
+    OtherTenant,
+}
+
+async fn store<S: Statements, E: From<S::Error>>(
+    transaction: &mut S,
+    call: &InTransaction,
+    tenant: &Tenant,
+    record: &[u8],
+    keep_us: i64,
+) -> Result<(), NotStored<E>> {
+    let driver = |error| NotStored::Driver(E::from(error));
+    let sql = |path: &Tenant| store_sql(call, path, record, keep_us);
+    let Err(error) = transaction.execute(&sql(tenant)).await.map_err(driver) else {
+        return Ok(());
+    };
+
+    // Only a changed path pays for reading the catalog.
+    let path = select_after(transaction, &leave_check_sql(call), &path_sql())
+        .await
+        .ok();
+    let Some((path, _)) = path.flatten().as_deref().map(tenant_and_record) else {
+        return Err(error);
+    };
+    if path == *tenant {
+        return Err(error);
+    }
+    if !is_same_tenant(transaction, tenant, &path)
+        .await
+        .map_err(driver)?
+    {
+        return Err(NotStored::OtherTenant);
+    }
+    transaction.execute(&sql(&path)).await.map_err(driver)
+}
+
+/// Returns whether two paths are those of one tenant.
+async fn is_same_tenant<S: Statements>(
+    transaction: &mut S,
+    own: &Tenant,
+    other: &Tenant,
+) -> Result<bool, S::Error> {
+    let digits = transaction
+        .query(&relevant_schemas_sql([own, other]))
+        .await?;
+    let (own, other) = tenant_and_record(&digits.unwrap_or_default());
+    Ok(other.is_some_and(|other| own.matches(&Tenant(other))))
 }
 
 /// Undoes the work. Also succeeds if the connection has ended, because nothing can commit then.

@@ -16,8 +16,10 @@ use ::sqlx::{
     query_scalar,
 };
 use tenure_client::internal::locked_or_taken;
-use tenure_client::once::{Keep, Once, Value};
-use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
+use tenure_client::once::{Once, Value};
+use tenure_client::{
+    HoldTimer, TransactionLockError, TransactionLockOptions, TransactionOnceOptions,
+};
 
 use super::{LOCK, TRY_LOCK, any};
 use crate::session::lock_id;
@@ -86,7 +88,7 @@ pub async fn lock_with(
 pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     transaction: &mut Transaction<'_, Postgres>,
     name: impl AsRef<[u8]>,
-    keep: impl Into<Keep>,
+    keep: impl Into<TransactionOnceOptions>,
     work: impl AsyncFnOnce(&mut Transaction<'_, Postgres>) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
     any::once(transaction, name, keep, work).await
