@@ -82,24 +82,51 @@ impl<'c> Statements for ReadCommitted<'c> {
 ///
 /// # Errors
 /// The error of the pool or of a statement.
+///
+/// # Cancellation
+/// If the future is dropped, a task finishes the begin, and rolls back.
 pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'static>, Error> {
-    // If the call is dropped halfway, the level must not apply to somebody else's transaction.
-    let mut unbegun = DropGuard::new(pool.acquire().await?, |mut it| it.close_on_drop());
-    Executor::execute(&mut **unbegun, SET_READ_COMMITTED).await?;
-    let connection = DropGuard::dismiss(unbegun);
-    let transaction = Transaction::begin(connection, None).await?;
-    Ok(ReadCommitted(any::ReadCommitted(transaction)))
+    let mut connection = pool.acquire().await?;
+    let begin = Box::pin(async move {
+        set_read_committed(&mut connection).await?;
+        Transaction::begin(connection, None).await
+    });
+    // sqlx rolls back only after it has read the reply to `begin`. Before that, the pool would get
+    // an open transaction, and the next user's writes would not be committed.
+    let mut begin = DropGuard::new(begin, |begin| drop(::sqlx::__rt::spawn(begin)));
+    let begun = begin.as_mut().await;
+    drop(DropGuard::dismiss(begin));
+    Ok(ReadCommitted(any::ReadCommitted(begun?)))
 }
 
 /// Like [`begin_read_committed`], on a connection of your own.
 ///
 /// # Errors
-/// The error of a statement, also if a transaction is open already.
+/// The error of a statement, also if a transaction of sqlx is open already.
+///
+/// # Cancellation
+/// **If the future is dropped, close the connection,** as after a dropped `begin` of sqlx. It can be
+/// inside a transaction, so that its writes are committed only by the next begin. With a pool, use
+/// [`begin_read_committed`], which has no such gap.
 pub async fn begin_read_committed_on(
     connection: &mut MySqlConnection,
 ) -> Result<ReadCommitted<'_>, Error> {
-    Executor::execute(&mut *connection, SET_READ_COMMITTED).await?;
-    Ok(ReadCommitted(any::ReadCommitted(connection.begin().await?)))
+    set_read_committed(connection).await?;
+    let transaction = connection.begin().await?;
+    Ok(ReadCommitted(any::ReadCommitted(transaction)))
+}
+
+/// Sets the level of the next transaction. Like `begin`, it first commits a transaction of which
+/// sqlx knows nothing. A dropped begin leaves one, in which others may have written since.
+async fn set_read_committed(connection: &mut MySqlConnection) -> Result<(), Error> {
+    const IN_TRANSACTION: u16 = 1568;
+    let mut result = Executor::execute(&mut *connection, SET_READ_COMMITTED).await;
+    let code = result.as_ref().err().and_then(error_code);
+    if code == Some(IN_TRANSACTION) && !connection.is_in_transaction() {
+        Executor::execute(&mut *connection, "commit").await?;
+        result = Executor::execute(connection, SET_READ_COMMITTED).await;
+    }
+    result.map(drop)
 }
 
 /// Locks a name until the transaction ends: see [`lock`](super::lock).
@@ -229,7 +256,12 @@ impl Statements for Transaction<'_, MySql> {
     }
 
     fn error_code(error: &Error) -> Option<u16> {
-        let error = error.as_database_error()?.try_downcast_ref();
-        error.map(MySqlDatabaseError::number)
+        error_code(error)
     }
+}
+
+/// Returns the server's number for an error.
+pub(crate) fn error_code(error: &Error) -> Option<u16> {
+    let error = error.as_database_error()?.try_downcast_ref();
+    error.map(MySqlDatabaseError::number)
 }
