@@ -10,6 +10,7 @@ mod imitations;
 mod interruptions;
 mod leases;
 mod other_driver;
+mod refused_locks;
 mod sessions;
 mod settings;
 mod shared;

@@ -495,7 +495,7 @@ fn named_lock_outlasts_a_commit_and_excludes_session_locks() {
         let mut ours = runtime.block_on(connect(server));
         for name in ["named:ü */ '", "named:😀", &"named".repeat(20)] {
             runtime.block_on(async {
-                let mut transaction = ours.start_transaction(TxOpts::default()).await.unwrap();
+                let mut transaction = transaction::begin_read_committed(&mut ours).await.unwrap();
                 let attempt = named_lock::lock_with(&mut transaction, name, &options).await;
                 assert!(attempt.succeeded());
                 transaction.commit().await.unwrap();
@@ -533,7 +533,7 @@ fn timeouts_work_in_a_spawned_task_with_both_drivers() {
             let _row = transaction::lock_with(&mut theirs, "sqlx:taken", &options)
                 .await
                 .unwrap();
-            let _named = named_lock::lock_with(&mut *theirs, "sqlx:taken", &options)
+            let _named = named_lock::lock_with(&mut theirs, "sqlx:taken", &options)
                 .await
                 .unwrap();
             let mut ours = MySqlConnection::connect(&url).await.unwrap();
