@@ -1,31 +1,31 @@
 //! Lets `once` take a driver's transaction or its `ReadCommitted`, and hand its work the same type.
 
-/// Implements `Statements` for a wrapper, whose field 0 has the transaction `$inner`.
+/// Implements `Statements` for a wrapper, whose `$field` has the transaction `$inner`.
 macro_rules! forward_statements {
-    ($inner:ty) => {
+    ($field:tt: $inner:ty) => {
         type Error = <$inner as Statements>::Error;
         const QUERY_TAKES_SEVERAL: bool = <$inner as Statements>::QUERY_TAKES_SEVERAL;
 
         fn execute(&mut self, sql: &str) -> impl Future<Output = Result<(), Self::Error>> {
-            Statements::execute(&mut self.0, sql)
+            Statements::execute(&mut self.$field, sql)
         }
 
         fn query(
             &mut self,
             sql: &str,
         ) -> impl Future<Output = Result<Option<Vec<u8>>, Self::Error>> {
-            Statements::query(&mut self.0, sql)
+            Statements::query(&mut self.$field, sql)
         }
 
         fn execute_checked(&mut self, sql: &str) -> impl Future<Output = Result<(), Self::Error>> {
-            self.0.execute_checked(sql)
+            self.$field.execute_checked(sql)
         }
 
         fn query_checked(
             &mut self,
             sql: &str,
         ) -> impl Future<Output = Result<Option<Vec<u8>>, Self::Error>> {
-            self.0.query_checked(sql)
+            self.$field.query_checked(sql)
         }
 
         fn error_code(error: &Self::Error) -> Option<u16> {
@@ -74,7 +74,7 @@ macro_rules! define {
                 type Transaction<$t> = ReadCommitted<$t>;
 
                 fn plain<'a, $t>(given: &'a mut Self::Transaction<$t>) -> &'a mut $plain {
-                    &mut given.0
+                    given.get_mut()
                 }
             }
 

@@ -44,6 +44,9 @@ impl<'c> ReadCommitted<'c> {
 
     /// Commits, which releases the locks.
     ///
+    /// sqlx does not show whether a statement such as `truncate` has
+    /// [released them early](super#statements-that-commit).
+    ///
     /// # Errors
     /// The error of the statement.
     pub async fn commit(self) -> Result<(), Error> {
@@ -74,7 +77,7 @@ impl DerefMut for ReadCommitted<'_> {
 }
 
 impl<'c> Statements for ReadCommitted<'c> {
-    kinds::forward_statements!(Transaction<'c, MySql>);
+    kinds::forward_statements!(0: Transaction<'c, MySql>);
 }
 
 /// Begins a transaction in which names can be locked: see
@@ -96,7 +99,7 @@ pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'sta
     let mut begin = DropGuard::new(begin, |begin| drop(::sqlx::__rt::spawn(begin)));
     let begun = begin.as_mut().await;
     drop(DropGuard::dismiss(begin));
-    Ok(ReadCommitted(any::ReadCommitted(begun?)))
+    Ok(ReadCommitted(any::ReadCommitted::new(begun?)))
 }
 
 /// Like [`begin_read_committed`], on a connection of your own.
@@ -113,7 +116,7 @@ pub async fn begin_read_committed_on(
 ) -> Result<ReadCommitted<'_>, Error> {
     set_read_committed(connection).await?;
     let transaction = connection.begin().await?;
-    Ok(ReadCommitted(any::ReadCommitted(transaction)))
+    Ok(ReadCommitted(any::ReadCommitted::new(transaction)))
 }
 
 /// Sets the level of the next transaction. Like `begin`, it first commits a transaction of which

@@ -80,3 +80,41 @@ fn named_lock_of_sqlx_is_refused_only_inside_a_plain_transaction() {
         });
     });
 }
+
+#[test]
+fn commit_reports_a_lock_that_a_statement_has_released() {
+    const INSERT: &str = "insert into early values (1)";
+    on_shared(|server| {
+        server.sql(tenure_mysql::CREATE_TABLES);
+        server.sql("create table early (id int); create table emptied (id int)");
+        let cases = [
+            (true, "truncate emptied", true),
+            (true, "truncate missing", true),
+            (false, "truncate emptied", false),
+            (true, "create temporary table own (id int)", false),
+            (true, "select missing", false),
+        ];
+        for (takes_lock, statement, is_reported) in cases {
+            for last in [None, Some("select id from early")] {
+                server.sql("delete from early");
+                let committed = Runtime::new().unwrap().block_on(async {
+                    let mut conn = Conn::from_url(server.url()).await?;
+                    let mut open = transaction::begin_read_committed(&mut conn).await?;
+                    if takes_lock {
+                        transaction::lock(&mut open, "early").await?;
+                    }
+                    open.query_drop(INSERT).await?;
+                    let _ = open.query_drop(statement).await;
+                    if let Some(select) = last {
+                        open.exec_drop(select, ()).await?;
+                    }
+                    open.commit().await
+                });
+                let text = format!("{statement}: {committed:?}");
+                assert_eq!(committed.is_err(), is_reported, "{text}");
+                assert_eq!(text.contains("were committed"), is_reported, "{text}");
+                assert_eq!(server.sql("select 'row' from early"), ["row"], "{text}");
+            }
+        }
+    });
+}
