@@ -234,3 +234,25 @@ fn imitated_tidb_is_refused_before_a_table_is_created() {
     assert!(server.sql("show tables").is_empty());
     run_short_job(maxscale).unwrap();
 }
+
+/// Moving the locks to another store begins with these queries.
+#[test]
+fn imitated_tidb_shows_its_locks_to_a_client_that_creates_no_tables() {
+    let (server, address) = start_mariadb(1);
+    let direct = server.connect();
+    let _held = direct.acquire("a").unwrap();
+    direct
+        .once("paid", 10 * LONG, |_| Ok::<_, Error>(()))
+        .unwrap();
+
+    let relay = Relay::start(address, address, tidb);
+    let config = config(&relay).connect_timeout(LONG).reply_timeout(LONG);
+    let reader = open_with(&config.no_table_creation(), tenure_mysql::open).unwrap();
+    assert!(reader.list("a").unwrap().names.len() == 1 && reader.inspect("a").unwrap().is_some());
+    assert!(reader.last_run("paid").unwrap().is_some());
+    let error = reader.try_acquire("b").unwrap_err();
+    assert!(
+        !error.is_retryable() && error.to_string().contains("TiDB"),
+        "{error}"
+    );
+}
