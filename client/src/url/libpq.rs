@@ -11,29 +11,41 @@ use super::tls_mode::TlsMode;
 const SCRAM: &str = "scram-sha-256";
 const WEAKER_METHODS: [&str; 2] = ["password", "md5"];
 
-/// A service can name a host, which would select other locks, and any of the settings below.
+/// A service can name a host, which would select other locks, and any of the settings below. So
+/// the URL must name the host, and say how the password is protected.
 pub(super) fn refuse_service(
     settings: &Settings,
+    hosts: &[(String, Option<u16>)],
     names_host: bool,
     variable: Environment<'_>,
 ) -> Result<(), String> {
-    if variable("PGSERVICE").is_some() && !(names_host && settings.get("tls").is_some()) {
+    let checks_certificate = requires_tls(settings) && settings.get("ca").is_some();
+    let is_local = hosts.iter().all(is_socket) && settings.get("hostaddr").is_none();
+    let is_protected = settings.get("tls").is_some() || checks_certificate || is_local;
+    if variable("PGSERVICE").is_some() && !(names_host && is_protected) {
         return Err(
-            "PGSERVICE is set, but Tenure reads no service file; name the host in the URL, \
-            and say there how to protect the password, as with tls=verify-full&ca=FILE"
+            "PGSERVICE is set, but Tenure reads no service file; name the host in the URL, and say \
+            there how to protect the password, as with sslmode=verify-full&sslrootcert=FILE"
                 .into(),
         );
     }
     Ok(())
 }
 
-/// Applies what libpq would. Call this before the mode of TLS is resolved.
-pub(super) fn apply(settings: &mut Settings, variable: Environment<'_>) {
-    let requires_tls = matches!(
+fn requires_tls(settings: &Settings) -> bool {
+    matches!(
         settings.get("sslmode"),
         Some("require" | "verify-ca" | "verify-full")
-    );
-    if requires_tls
+    )
+}
+
+fn is_socket((host, _): &(String, Option<u16>)) -> bool {
+    host.starts_with(['/', '@'])
+}
+
+/// Applies what libpq would. Call this before the mode of TLS is resolved.
+pub(super) fn apply(settings: &mut Settings, variable: Environment<'_>) {
+    if requires_tls(settings)
         && variable("PGSSLROOTCERT").is_none()
         && let Some(file) = default_file("root.crt", variable)
     {
@@ -52,7 +64,6 @@ pub(super) fn refuse_the_rest(
     hosts: &[(String, Option<u16>)],
     variable: Environment<'_>,
 ) -> Result<(), String> {
-    let is_socket = |(host, _): &(String, _)| host.starts_with(['/', '@']);
     let (has_socket, has_tcp) = (hosts.iter().any(is_socket), !hosts.iter().all(is_socket));
     let mode = TlsMode::of(settings);
     let is = |name, value: &str| variable(name).is_some_and(|it| it.eq_ignore_ascii_case(value));
@@ -176,10 +187,25 @@ mod tests {
     #[test]
     fn service_is_never_applied() {
         let variables = [("PGSERVICE", "shop"), ("PGHOST", "h")];
-        for url in ["postgres://h", "postgres://", "postgres://?tls=off"] {
+        for url in [
+            "postgres://h",
+            "postgres://",
+            "postgres://?tls=off",
+            "postgres://h?sslmode=require",
+            "postgres://h?sslmode=verify-full",
+            "postgres://%2Frun,h",
+            "postgres://%2Frun?hostaddr=192.0.2.1",
+        ] {
             assert!(refusal(url, &variables).expect(url).contains("PGSERVICE"));
         }
-        assert_eq!(refusal("postgres://h?tls=off", &variables), None);
+        for url in [
+            "postgres://h?tls=off",
+            "postgres://h?sslmode=verify-full&sslrootcert=ca.pem",
+            "postgres://%2Frun/shop",
+            "postgres:///shop?host=/run",
+        ] {
+            assert_eq!(refusal(url, &variables), None, "{url}");
+        }
     }
 
     #[cfg(unix)]

@@ -29,7 +29,7 @@ pub(super) fn parse(input: &Input<'_>) -> Result<Url, String> {
     let mut hosts = database::hosts(in_address, &settings)?;
     let names_host =
         hosts.iter().any(|(name, _)| !name.is_empty()) || settings.get("hostaddr").is_some();
-    libpq::refuse_service(&settings, names_host, &variable)?;
+    libpq::refuse_service(&settings, &hosts, names_host, &variable)?;
     if !names_host {
         settings.remove("host");
         let port = hosts[0].1.is_none().then_some(("PGPORT", "port"));
