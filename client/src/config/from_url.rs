@@ -79,7 +79,7 @@ impl Config {
     /// is repeated or not allowed, or if the scheme needs a Cargo feature that is not enabled. The
     /// message says what is allowed, and never contains the password.
     pub fn from_url(url: &str) -> Result<Config, Error> {
-        let url = Url::parse(url, &|name| std::env::var(name).ok())?;
+        let url = Url::parse(url, &variable)?;
         Config::of(url).map_err(Error::invalid_input)
     }
 
@@ -190,6 +190,14 @@ impl FromStr for Config {
     /// See [`Config::from_url`].
     fn from_str(url: &str) -> Result<Config, Error> {
         Config::from_url(url)
+    }
+}
+
+/// Reads a variable of the environment. Without `HOME`, libpq asks the user database.
+fn variable(name: &str) -> Option<String> {
+    match name {
+        "HOME" => std::env::home_dir()?.into_os_string().into_string().ok(),
+        _ => std::env::var(name).ok(),
     }
 }
 

@@ -74,12 +74,10 @@ fn read(file: &Path, host: &Host) -> io::Result<String> {
 }
 
 fn default_file() -> Option<PathBuf> {
-    let (folder, file) = if cfg!(windows) {
-        ("APPDATA", "postgresql/pgpass.conf")
-    } else {
-        ("HOME", ".pgpass")
-    };
-    Some(Path::new(&env::var_os(folder)?).join(file))
+    if cfg!(windows) {
+        return Some(Path::new(&env::var_os("APPDATA")?).join("postgresql/pgpass.conf"));
+    }
+    Some(env::home_dir()?.join(".pgpass"))
 }
 
 /// Returns the password of the first line that matches. `*` matches everything, and a backslash

@@ -1,11 +1,12 @@
 //! Tests of the password file and of certificates, as people save them.
 
-use std::fs;
+use std::process::Command;
+use std::{env, fs};
 
 use rcgen::{CertificateParams, KeyPair};
 use tenure_blocking::Error;
 use tenure_support::servers::postgres::{Server, connect, new_folder, write_private};
-use tenure_support::{free_address, saved_on_windows};
+use tenure_support::{free_address, leave_out, saved_on_windows};
 
 #[test]
 fn password_file_and_certificates_work_as_windows_saves_them() {
@@ -65,5 +66,63 @@ fn password_file_and_certificates_work_as_windows_saves_them() {
     assert!(
         matches!(error, Error::Misconfigured(_)) && is_named,
         "{error}"
+    );
+}
+
+/// Runs itself again, with a user database of its own. Each file is unusable, so an error names it.
+#[test]
+fn files_of_libpq_are_found_without_the_variable_home() {
+    const URL: &str = "TENURE_TEST_URL";
+    if let Ok(url) = env::var(URL) {
+        let error = connect(&url, "").unwrap_err();
+        assert!(error.to_string().contains(".pgpass"), "{error}");
+        if cfg!(feature = "tls") {
+            let error =
+                connect("postgres://tenure:secret@localhost:1/a", "sslmode=require").unwrap_err();
+            assert!(error.to_string().contains("root.crt"), "{error}");
+        }
+        return;
+    }
+
+    let home = new_folder();
+    let path = |name: &str| home.path().join(name);
+    let passwd = format!("root:x:0:0::{}:/bin/sh\n", home.path().display());
+    fs::write(path("passwd"), passwd).unwrap();
+    fs::create_dir(path(".postgresql")).unwrap();
+    fs::write(path(".postgresql/root.crt"), "").unwrap();
+    write_private(&path(".pgpass"), "");
+    fs::File::create(path(".pgpass"))
+        .unwrap()
+        .set_len(1 << 40)
+        .unwrap();
+
+    let unshare = || {
+        let mut unshare = Command::new("unshare");
+        unshare.args([
+            "--mount",
+            "sh",
+            "-c",
+            r#"mount --bind "$0" /etc/passwd && exec "$@""#,
+        ]);
+        unshare.arg(path("passwd"));
+        unshare
+    };
+    if !unshare()
+        .arg("true")
+        .output()
+        .is_ok_and(|it| it.status.success())
+    {
+        return leave_out("no mount namespace can be created");
+    }
+    let output = unshare()
+        .arg(env::current_exe().unwrap())
+        .arg("files_of_libpq_are_found_without_the_variable_home")
+        .env(URL, Server::shared().database().url())
+        .env_remove("HOME")
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("1 passed"),
+        "{output:?}"
     );
 }
