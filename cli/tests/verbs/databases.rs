@@ -275,6 +275,33 @@ fn commands_that_acquire_no_lock_create_no_file() {
 
 #[test]
 #[ignore = "starts database servers: `cargo xtask verify stores`"]
+fn doctor_prints_the_statement_that_closes_the_tables_to_anon() {
+    let server = postgres::Server::start(&[]);
+    let database = server.database();
+    let administrator = database.session();
+    let advice = || {
+        let (_, out, _) = answer_of(&mut tenure_on(&database.url(), &["doctor"]));
+        let words = Vec::from_iter(out.split_whitespace()).join(" ");
+        let (_, rest) = words.split_once("run: revoke")?;
+        let (tables, _) = rest.split_once("from anon")?;
+        Some(format!("revoke {tables} from anon"))
+    };
+    administrator.run("create role anon");
+    assert_eq!(advice(), None);
+
+    administrator.run("grant all on all tables in schema public to anon");
+    administrator.run("alter table tenure_queue enable row level security");
+    let revoke = advice().unwrap();
+    assert!(
+        revoke.contains("tenure_results") && !revoke.contains("tenure_queue"),
+        "{revoke}"
+    );
+    administrator.run(&revoke);
+    assert_eq!(advice(), None);
+}
+
+#[test]
+#[ignore = "starts database servers: `cargo xtask verify stores`"]
 fn reading_commands_and_doctor_create_no_tables_under_a_publication() {
     let database = postgres::Server::shared().database();
     let (url, administrator) = (database.url(), database.session());

@@ -19,6 +19,10 @@ const FACTS: &str = "with t as (select to_regclass(name) id from unnest(array['t
     union all select 'table_bytes', pg_total_relation_size(to_regclass('tenure_locks'))::text
     union all select 'other_schemas', string_agg(relnamespace::regnamespace::text, ', ') from pg_class
       where relname = 'tenure_locks' and oid <> to_regclass('tenure_locks')
+    union all select 'open_to_anon', string_agg(relnamespace::regnamespace::text || '.' || relname, ', ' order by relname) from pg_class c, pg_roles anon
+      where c.oid in (select id from t union all select to_regclass('tenure_results'))
+        and rolname = 'anon' and anon.oid <> relowner and not relrowsecurity and has_schema_privilege(anon.oid, relnamespace, 'usage')
+        and has_table_privilege(anon.oid, c.oid, 'select, insert, update, delete')
     union all select 'may_delete', case when bool_and(has_table_privilege(id, 'delete')) then 'yes' else 'no' end from t";
 
 /// Selects the publications that cover the tables, or would cover them. `$more` is a further
