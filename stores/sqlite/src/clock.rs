@@ -1,6 +1,6 @@
 //! Keeps a step of the wall clock from ending or stretching a lease.
 //!
-//! The file has times of the wall clock. But the row of a lease also has a [`Stamp`], which says by
+//! The file has times of the wall clock. But the row of a lease or a waiter also has a [`Stamp`], which says by
 //! how much that clock was ahead of the machine's uptime. If that differs later, the clock was set,
 //! and the lease ends that much earlier or later. Each row stands for itself, so no step is counted
 //! twice, and a row without a stamp never moves.
@@ -89,15 +89,17 @@ impl Machine {
 impl Stamp {
     /// Returns when a lease that was stored with the end `until_ms` really ends.
     pub(crate) fn end_ms(self, until_ms: i64, now: Now) -> i64 {
-        let end_ms = match now.clocks {
-            Some(clocks) if clocks.boot == self.clocks.boot => {
-                until_ms.saturating_add(clocks.ahead_ms.saturating_sub(self.clocks.ahead_ms))
-            }
-            // After a reboot, or in another container, no step is known. But no lease can have more
-            // time left than it had when it was written.
-            Some(_) => until_ms.min(now.ms.saturating_add(self.lease_ms)),
-            None => until_ms,
+        let Some(clocks) = now.clocks else {
+            return until_ms;
         };
+        // After a reboot, or in another container, no step is known.
+        let step_ms = match clocks.boot == self.clocks.boot {
+            true => clocks.ahead_ms.saturating_sub(self.clocks.ahead_ms),
+            false => 0,
+        };
+        // No lease has more time left than when it was written. In one boot, it can seem so after a
+        // snapshot of the machine has set the uptime back.
+        let end_ms = (until_ms.saturating_add(step_ms)).min(now.ms.saturating_add(self.lease_ms));
         if end_ms.abs_diff(until_ms) <= JITTER_MS.unsigned_abs() {
             until_ms
         } else {

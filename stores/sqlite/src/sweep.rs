@@ -16,7 +16,7 @@ pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<
         ("tenure_locks", "key", locks.latest_end()),
         ("tenure_holders", "key, value", locks.latest_end()),
         ("tenure_forced", "key", "until_ms"),
-        ("tenure_queue", "key, value", "alive_ms"),
+        ("tenure_queue", "key, value", locks.latest_end_of_waiter()),
         ("tenure_fences", "key", "fence / 1000"),
     ];
     let swept = swept.into_iter().map(|table| (table, day_ago));

@@ -67,6 +67,8 @@ pub(crate) struct SqliteTable {
     /// and to see whether somebody holds the lock.
     holder_and_last: String,
     put_holder: String,
+    /// Whether the rows of waiters have a stamp too. Its last column is the waiter's own lease.
+    has_queue_stamps: bool,
 }
 
 /// The columns of a [`Stamp`], and what stands for them in a table without stamps.
@@ -94,7 +96,8 @@ create table if not exists tenure_queue (
     lease_ms integer not null, primary key (key, value)) strict, without rowid;";
 
 const QUEUE: &str =
-    "select value, came_us, alive_ms, lease_ms, most from tenure_queue where key = ?1";
+    "select value, alive_ms, null, null, lease_ms, came_us, most from tenure_queue where key = ?1";
+const STAMPED_QUEUE: &str = "select value, alive_ms, boot, ahead_ms, lease_ms, came_us, most from tenure_queue where key = ?1";
 
 impl SqliteTable {
     /// Returns the table `tenure_locks`, as it is before [`add_stamps`](SqliteTable::add_stamps).
@@ -119,6 +122,7 @@ impl SqliteTable {
             delete: "delete from tenure_locks where key = ?1".to_owned(),
             list: format!("select key, until_ms, {stamp} from tenure_locks where key >= ?1 order by key"),
             has_stamps,
+            has_queue_stamps: false,
             holder_and_last: format!(
                 "select * from ({holders} and value <> ?2 order by until_ms desc limit 1) union all {holders} and value = ?2"
             ),
@@ -135,27 +139,31 @@ impl SqliteTable {
         if self.is_dotnet() {
             return Ok(());
         }
+        // Returns whether the tables have the columns that `select` needs.
+        let ensure = |select: &str, tables: &[&str]| {
+            let add = || {
+                let transaction = Transaction::new_unchecked(conn, TransactionBehavior::Immediate)?;
+                for table in tables {
+                    STAMP
+                        .split(", ")
+                        .try_for_each(|column| add_column(conn, table, column, "integer"))?;
+                }
+                transaction.commit()
+            };
+            let found = conn.prepare_cached(select).map(drop);
+            match found.or_else(|error| if may_alter { add() } else { Err(error) }) {
+                Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
+                    Err(error)
+                }
+                found => Ok(found.is_ok()),
+            }
+        };
         let stamped = SqliteTable::own_with(true);
-        let add = || {
-            let transaction = Transaction::new_unchecked(conn, TransactionBehavior::Immediate)?;
-            for table in ["tenure_locks", "tenure_holders"] {
-                STAMP
-                    .split(", ")
-                    .try_for_each(|column| add_column(conn, table, column, "integer"))?;
-            }
-            transaction.commit()
+        *self = match ensure(&stamped.load, &["tenure_locks", "tenure_holders"])? {
+            true => stamped,
+            false => SqliteTable::own(),
         };
-        *self = match conn
-            .prepare_cached(&stamped.load)
-            .map(drop)
-            .or_else(|error| if may_alter { add() } else { Err(error) })
-        {
-            Ok(()) => stamped,
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
-                return Err(error);
-            }
-            Err(_) => SqliteTable::own(),
-        };
+        self.has_queue_stamps = self.has_stamps && ensure(STAMPED_QUEUE, &["tenure_queue"])?;
         Ok(())
     }
 
@@ -194,6 +202,14 @@ impl SqliteTable {
         match self.has_stamps {
             true => "until_ms + iif(boot = ?2, max(?3 - ahead_ms, 0), 0)",
             false => "until_ms",
+        }
+    }
+
+    /// Like [`latest_end`](SqliteTable::latest_end), for a waiter.
+    pub(crate) fn latest_end_of_waiter(&self) -> &'static str {
+        match self.has_queue_stamps {
+            true => "alive_ms + iif(boot = ?2, max(?3 - ahead_ms, 0), 0)",
+            false => "alive_ms",
         }
     }
 
@@ -377,15 +393,34 @@ impl SqliteTable {
                 None => all(conn, &self.holders, params![key], place)?,
             };
         }
+        let mut waiters = Vec::new();
         if needed.is_none() {
-            record.queue = all(conn, QUEUE, params![key], entry)?;
+            let select = if self.has_queue_stamps {
+                STAMPED_QUEUE
+            } else {
+                QUEUE
+            };
+            waiters = all(conn, select, params![key], |row| entry(row, now))?;
         }
 
-        let stored = holders.iter().any(is_moved).then(|| {
+        let has_moved =
+            holders.iter().any(is_moved) || waiters.iter().any(|(it, end)| it.until != *end);
+        let stored = has_moved.then(|| {
             let mut stored = record.clone();
             stored.holders = holders.iter().map(|(place, _)| place.clone()).collect();
+            stored.queue = waiters.iter().map(|(entry, _)| entry.clone()).collect();
             stored
         });
+        // The time of joining moves too, or a later waiter would overtake this one.
+        let moved = |(entry, until): (QueueEntry, u64)| QueueEntry {
+            joined_at: entry
+                .joined_at
+                .saturating_add(until)
+                .saturating_sub(entry.until),
+            until,
+            ..entry
+        };
+        record.queue = waiters.into_iter().map(moved).collect();
         let moved = |(place, until)| HolderEntry { until, ..place };
         record.holders = holders.into_iter().map(moved).collect();
         Ok(Loaded { record, stored })
@@ -454,14 +489,24 @@ impl SqliteTable {
             delete("tenure_queue", &entry.token)?;
         }
         for entry in new {
-            let put = "insert or replace into tenure_queue (key, value, came_us, alive_ms, lease_ms, most)
-                values (?1, ?2, ?3, ?4, ?5, ?6)";
             let came_us = integer(entry.joined_at);
             let alive_ms = ms(entry.until);
             let lease_ms = integer(entry.lease.as_millis());
             let most = entry.sharing.max_holders();
             let entry = params![key, &*entry.token, came_us, alive_ms, lease_ms, most];
-            run(conn, put, entry)?;
+            if let Some(clocks) = now.clocks.filter(|_| self.has_queue_stamps) {
+                let put = "insert or replace into tenure_queue (key, value, came_us, alive_ms, lease_ms, most, boot, ahead_ms)
+                    values (?, ?, ?, ?, ?, ?, ?, ?)";
+                run(
+                    conn,
+                    put,
+                    &*[entry, params![clocks.boot, clocks.ahead_ms]].concat(),
+                )?;
+            } else {
+                let put = "insert or replace into tenure_queue (key, value, came_us, alive_ms, lease_ms, most)
+                    values (?, ?, ?, ?, ?, ?)";
+                run(conn, put, entry)?;
+            }
         }
 
         if let Some(fence) = after.fence
@@ -655,14 +700,17 @@ fn lease_ends(row: &Row<'_>, column: usize, now: Now) -> Result<(u64, u64)> {
     Ok((us(until_ms), us(stamp.end_ms(until_ms, now))))
 }
 
-fn entry(row: &Row<'_>) -> Result<QueueEntry> {
-    Ok(QueueEntry {
+/// Returns a waiter as it is stored, and when it really loses its place.
+fn entry(row: &Row<'_>, now: Now) -> Result<(QueueEntry, u64)> {
+    let (until, end) = lease_ends(row, 1, now)?;
+    let entry = QueueEntry {
         token: bytes(row, 0)?,
-        joined_at: u64::try_from(row.get::<_, i64>(1)?).unwrap_or(0),
-        until: time(row, 2)?,
-        lease: Duration::from_micros(time(row, 3)?),
-        sharing: Sharing::limited(row.get(4)?),
-    })
+        joined_at: u64::try_from(row.get::<_, i64>(5)?).unwrap_or(0),
+        until,
+        lease: Duration::from_micros(time(row, 4)?),
+        sharing: Sharing::limited(row.get(6)?),
+    };
+    Ok((entry, end))
 }
 
 /// Reads a time and converts it to microseconds. A lease without an end becomes `u64::MAX`.

@@ -4,7 +4,7 @@ use rusqlite::Connection;
 use tenure_client::engine::{Action, AfterRelease, Command, Reply, TokenFactory};
 use tenure_core::config::Sharing;
 use tenure_core::names::Names;
-use tenure_core::store::QueueOptions;
+use tenure_core::store::{QueueOptions, Waiter};
 
 use super::*;
 use crate::sweep::sweep;
@@ -73,6 +73,34 @@ impl File {
             max_waiters: None,
         });
         self.execute(who, sharing, Action::Acquire { attempt: 1, queue }, now)
+    }
+
+    /// Makes a fair attempt, which keeps its place for 10 s.
+    fn join_queue(&self, who: u8, now: Now) -> bool {
+        let sharing = Sharing::Exclusive;
+        let waiter = Waiter {
+            lease: Duration::from_secs(10),
+            waited: Duration::ZERO,
+            sharing,
+        };
+        let queue = Some(QueueOptions {
+            waiter: Some(waiter),
+            max_waiters: None,
+        });
+        self.execute(who, sharing, Action::Acquire { attempt: 1, queue }, now)
+    }
+
+    fn hand_over(&self, who: u8, now: Now) {
+        let after_release = AfterRelease::HandOver {
+            waiter_lease: Duration::from_secs(10),
+            next_request: None,
+        };
+        let release = Action::Release {
+            attempts: &[1],
+            holder_token_count: 1,
+            after_release,
+        };
+        self.execute(who, Sharing::Exclusive, release, now);
     }
 
     fn is_free(&self, now: Now) -> bool {
@@ -146,4 +174,42 @@ fn minimum_hold_and_the_renewal_of_an_older_client_do_not_move() {
     );
     file.0.execute(put, [at(30, back).ms]).unwrap();
     assert!(!file.is_free(at(29, back)) && file.is_free(at(31, back)));
+}
+
+#[test]
+fn lease_ends_within_its_length_after_the_uptime_has_gone_back() {
+    let restored = |seconds| {
+        let mut now = at(seconds, 0);
+        now.clocks = Some(Clocks {
+            boot: 1,
+            ahead_ms: EPOCH + 3_600 * SECOND,
+        });
+        now
+    };
+    let file = File::new();
+    assert!(file.acquire(1, Sharing::Exclusive, at(0, 0)));
+    assert!(!file.is_free(restored(1)) && !file.is_free(restored(30)));
+    assert!(file.is_free(restored(32)));
+}
+
+#[test]
+fn step_of_the_clock_keeps_no_dead_waiter_in_the_queue() {
+    for step in STEPS {
+        let file = File::new();
+        assert!(file.join_queue(1, at(0, 0)) && !file.join_queue(2, at(1, 0)));
+        file.hand_over(1, at(12, step));
+        assert!(file.is_free(at(13, step)), "{step}");
+    }
+}
+
+#[test]
+fn step_of_the_clock_costs_no_waiter_its_place() {
+    for step in STEPS {
+        let file = File::new();
+        assert!(file.join_queue(1, at(0, 0)) && !file.join_queue(2, at(1, 0)));
+        assert!(!file.join_queue(3, at(2, step)));
+        file.hand_over(1, at(3, step));
+        assert!(!file.join_queue(3, at(4, step)), "{step}");
+        assert!(file.join_queue(2, at(4, step)), "{step}");
+    }
 }
