@@ -2,6 +2,10 @@
 
 #[path = "databases/dropped_calls.rs"]
 mod dropped_calls;
+#[path = "databases/dropped_in_pools.rs"]
+mod dropped_in_pools;
+#[path = "databases/dropped_verbs.rs"]
+mod dropped_verbs;
 #[path = "databases/load.rs"]
 mod load;
 #[path = "databases/lost_replies.rs"]

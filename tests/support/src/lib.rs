@@ -15,6 +15,7 @@ pub mod busy;
 pub mod certificates;
 #[cfg(feature = "databases")]
 pub mod clients;
+pub mod dropping;
 #[cfg(feature = "redis")]
 pub mod engine;
 mod environment;

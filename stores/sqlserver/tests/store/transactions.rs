@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use tenure_client::{Config, TransactionLockOptions};
 use tenure_sqlserver::transaction::{Error, lock, lock_keeping_place, lock_with, try_lock};
+use tenure_support::Proxy;
+use tenure_support::dropping::sweep;
 use tenure_support::servers::sqlserver::SqlServer;
 use tenure_support::wait_until;
 use tenure_support::{Attempted, assert_in_time};
@@ -21,13 +23,17 @@ type Client = tiberius::Client<Compat<TcpStream>>;
 
 /// Opens a connection that bypasses Tenure.
 async fn client(server: &SqlServer) -> Client {
+    client_at(server, server.port()).await
+}
+
+async fn client_at(server: &SqlServer, port: u16) -> Client {
     let config = Config::from_url(&server.url()).unwrap();
     let setting = |name| config.database().unwrap().setting(name).unwrap();
     let mut settings = tiberius::Config::new();
     settings.authentication(AuthMethod::sql_server(setting("user"), setting("password")));
     settings.database(setting("database"));
     settings.trust_cert();
-    let stream = TcpStream::connect(("127.0.0.1", server.port())).await;
+    let stream = TcpStream::connect(("127.0.0.1", port)).await;
     let client = Client::connect(settings, stream.unwrap().compat_write());
     client.await.unwrap()
 }
@@ -179,4 +185,46 @@ async fn transaction_continues_after_a_timeout() {
     let (attempt, _) = tokio::join!(lock_with(&mut second, "timeout", &long), first.close());
     assert!(attempt.succeeded());
     assert!(is_taken(&connect(&server.url()), "timeout"));
+}
+
+#[tokio::test]
+async fn rollback_after_a_dropped_call_releases_its_lock_and_leaves_no_reply_behind() {
+    let server = SqlServer::start();
+    let proxy = Proxy::start(([127, 0, 0, 1], server.port()).into()).unwrap();
+    let mut holder = begin(&server).await;
+    lock(&mut holder, "held").await.unwrap();
+    let options = TransactionLockOptions::new();
+
+    for call in ["lock", "lock_keeping_place", "try_lock", "lock_with"] {
+        sweep(&proxy, call, async |moment, name| {
+            let mut ours = client_at(&server, proxy.port()).await;
+            ours.begin_transaction().await.unwrap();
+            let request = async {
+                match call {
+                    "lock" => lock(&mut ours, name).await.unwrap(),
+                    "lock_keeping_place" => {
+                        lock_keeping_place(&mut ours, name, LONG).await.unwrap()
+                    }
+                    "try_lock" => try_lock(&mut ours, name).await.unwrap(),
+                    _ => drop(lock_with(&mut ours, name, &options).await.unwrap()),
+                }
+            };
+            moment.run(request).await;
+            ours.rollback_transaction().await.unwrap();
+
+            assert!(
+                try_lock(&mut begin(&server).await, name).await.succeeded(),
+                "{name}"
+            );
+            ours.begin_transaction().await.unwrap();
+            assert!(!try_lock(&mut ours, "held").await.succeeded(), "{name}");
+            assert!(
+                try_lock(&mut ours, format!("next {name}"))
+                    .await
+                    .succeeded(),
+                "{name}"
+            );
+        })
+        .await;
+    }
 }

@@ -3,12 +3,9 @@
 //!
 //! There is no pool, because a pool discards such a connection only if the late reply comes first.
 
-use std::future::poll_fn;
-use std::pin::pin;
-use std::task::Poll;
-
 use tenure_client::{TransactionLockError, TransactionLockOptions};
 use tenure_support::Failure;
+use tenure_support::dropping::Moment;
 
 use super::*;
 
@@ -56,28 +53,16 @@ struct Case {
 }
 
 /// Drops the future if it has to wait once more than `awaits`, and returns whether it did.
-///
-/// No reply arrives during a poll, so each one costs an `await`, however fast the server is.
-async fn drop_after(mut awaits: u32, proxy: &Proxy, future: impl Future) -> bool {
-    let mut future = pin!(future);
-    poll_fn(|cx| {
-        proxy.hold(Side::ToClient);
-        let is_ready = future.as_mut().poll(cx).is_ready();
-        proxy.release(Side::ToClient);
-        if is_ready || awaits == 0 {
-            return Poll::Ready(!is_ready);
-        }
-        awaits -= 1;
-        Poll::Pending
-    })
-    .await
+async fn drop_after(awaits: u32, proxy: &Proxy, future: impl Future) -> bool {
+    let moment = Moment::before_reply(proxy, awaits.saturating_add(1));
+    moment.run(future).await.is_none()
 }
 
 fn no_wait() -> TransactionLockOptions {
     TransactionLockOptions::new().wait(Duration::ZERO)
 }
 
-fn is_granted<T, E: Into<Failure>>(
+pub(super) fn is_granted<T, E: Into<Failure>>(
     attempt: Result<T, TransactionLockError<E>>,
 ) -> Result<bool, Failure> {
     match attempt {
