@@ -52,6 +52,7 @@ usage: tenure-bench [COMMAND]
               workloads, servers, durability and the added round-trip time (default: all)
   neighbours  what a call costs a database server, alone and beside the data of other programs
   payments    payments through `IdempotencyLayer` on PostgreSQL, beside an insert with a unique key
+  pooler      leases, transaction locks and `transaction::once` on PostgreSQL, directly and behind PgBouncer
   start-up    what `tenure run` costs, beside `flock`; needs `cargo build --release -p tenure-cli`";
 
 #[global_allocator]
@@ -77,6 +78,8 @@ fn main() -> ExitCode {
         ["neighbours"] => databases::neighbours::compare(),
         #[cfg(feature = "databases")]
         ["payments"] => databases::payments::compare(),
+        #[cfg(feature = "databases")]
+        ["pooler"] => databases::pooler::compare(),
         ["start-up"] => on_the_newest(startup::compare),
         // This program starts itself with these arguments, usually under valgrind.
         [valgrind::REPEAT, group, name, times, address] => {

@@ -3,6 +3,7 @@
 pub(crate) mod neighbours;
 pub(crate) mod payments;
 pub(crate) mod permits;
+pub(crate) mod pooler;
 pub(crate) mod server;
 
 use std::time::{Duration, Instant};

@@ -68,14 +68,7 @@ fn session_locks() -> BenchResult<()> {
 fn leases_behind_a_pooler() -> BenchResult<()> {
     let server = postgres::Server::start(&[]);
     let database = server.database();
-    let folder = server.folder().display();
-    let _pooler = postgres::pgbouncer(&format!(
-        "[databases]\n* = host={folder} port=5432 user=tenure\n[pgbouncer]\nlisten_addr =\n\
-         unix_socket_dir = {folder}\nlisten_port = 6432\nauth_type = any\n\
-         pool_mode = transaction\ndefault_pool_size = 1\nlog_connections = 0\n"
-    ));
-    let path = format!("/{}", database.name);
-    let url = database.url().replace(&path, &format!(":6432{path}"));
+    let (_pooler, url) = super::pooler::start(&database);
     let subject = Subject {
         title: "PgBouncer, leases",
         pid: server.pid(),
