@@ -48,7 +48,7 @@ fn named_lock_is_refused_only_inside_a_plain_transaction() {
 #[test]
 fn named_lock_of_sqlx_is_refused_only_inside_a_plain_transaction() {
     use named_lock::sqlx::{lock_with, unlock};
-    use sqlx::{Connection as _, MySqlPool};
+    use sqlx::{Connection as _, Executor as _, MySqlPool};
 
     let options = TransactionLockOptions::new();
     on_shared(|server| {
@@ -64,6 +64,11 @@ fn named_lock_of_sqlx_is_refused_only_inside_a_plain_transaction() {
                 "{error}"
             );
             drop(open);
+
+            connection.execute("begin").await.unwrap();
+            let attempt = lock_with(&mut connection, "sqlx:plain", &options).await;
+            assert!(format!("{attempt:?}").contains("before the transaction"));
+            connection.execute("rollback").await.unwrap();
 
             assert!(
                 lock_with(&mut connection, "sqlx:plain", &options)
