@@ -81,7 +81,8 @@ impl<'c> Statements for ReadCommitted<'c> {
 }
 
 /// Begins a transaction in which names can be locked: see
-/// [`begin_read_committed`](super::begin_read_committed).
+/// [`begin_read_committed`](super::begin_read_committed). Like the `begin` of sqlx, it first commits
+/// a transaction that sqlx has not begun.
 ///
 /// # Errors
 /// The error of the pool or of a statement.
@@ -95,7 +96,8 @@ pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'sta
         Transaction::begin(connection, None).await
     });
     // sqlx rolls back only after it has read the reply to `begin`. Before that, the pool would get
-    // an open transaction, and the next user's writes would not be committed.
+    // an open transaction, and the next user's writes would not be committed. The pool spawns
+    // its own tasks with this hidden function, which finds the user's runtime.
     let mut begin = DropGuard::new(begin, |begin| drop(::sqlx::__rt::spawn(begin)));
     let begun = begin.as_mut().await;
     drop(DropGuard::dismiss(begin));
