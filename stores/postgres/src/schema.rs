@@ -4,6 +4,7 @@
 use tenure_client::internal::search_path;
 use tenure_client::{DatabaseUrl, StoreFault};
 
+use crate::decode::integer;
 use crate::error::{self, PostgresError};
 use crate::message::bytes;
 use crate::table::{
@@ -83,12 +84,13 @@ pub(crate) fn select(
 /// returns their schema.
 ///
 /// The two paths differ only behind a pooler. The session's may come from the pooler's settings, or
-/// from an application, so neither is preferred.
+/// from an application. So it counts only if no other schema has locks.
 fn greet_without_a_path(
     table: &PostgresTable<'_>,
 ) -> Result<(Greeting, Option<String>), PostgresError> {
     let results = table.query_all(&format!(
-        "{GREETING}; select {} from set_config('search_path', null, true) where {}",
+        "{GREETING}; select {}, (select count(*) from pg_class where relname = 'tenure_locks' and relkind in ('r', 'p') and relpersistence <> 't')
+        from set_config('search_path', null, true) where {}",
         schema_of_locks!(),
         table.connection.is_pooled_sql()
     ))?;
@@ -96,16 +98,21 @@ fn greet_without_a_path(
         return Err(error::closed());
     };
     let greeting = table.read_greeting(greeting)?;
-    let found = greeting.schema.as_deref().unwrap_or_default();
-    match default.first().and_then(|row| row.get(0)) {
-        Some(default) if !greeting.has_locks_table => Ok((greeting, Some(default.to_owned()))),
-        Some(default) if default != found => Err(PostgresError::advised(
+    let Some(row) = default.first() else {
+        return Ok((greeting, None));
+    };
+    let (default, sets_of_tables) = (row.get(0), integer(row.get(1)));
+    if !greeting.has_locks_table {
+        return Ok((greeting, default.map(String::from)));
+    }
+    if default != greeting.schema.as_deref() && sets_of_tables > 1 {
+        return Err(PostgresError::advised(
             StoreFault::WrongSettings,
             "add schema=NAME to the URL, with the schema that the other clients use",
-            format!("the sessions of this pooler find locks in both {default} and {found}"),
-        )),
-        _ => Ok((greeting, None)),
+            "several schemas have locks, and somebody has changed the search path of the pooler's session",
+        ));
     }
+    Ok((greeting, None))
 }
 
 /// Checks that a client that finds no tables has looked in the right schema. Otherwise, it would

@@ -107,12 +107,15 @@ fn first_login_without_a_schema_takes_the_only_locks_that_it_finds() {
     }
 
     set_path(&pooler, "copied, public");
-    let error = connect(&pooler.url, "").unwrap_err();
-    assert_matches!(error, Error::Misconfigured(_));
-    assert!(error.to_string().contains("schema=NAME"), "{error}");
+    for change in ["select 1", "alter schema public rename to other"] {
+        database.session().run(change);
+        let error = connect(&pooler.url, "").unwrap_err();
+        assert_matches!(error, Error::Misconfigured(_));
+        assert!(error.to_string().contains("schema=NAME"), "{error}");
+    }
 
     // PgBouncer's `connect_query` selects a schema in this way.
-    database.session().run("drop schema public cascade");
+    database.session().run("drop schema other cascade");
     assert_eq!(schema_of(&connect(&pooler.url, "").unwrap()), "copied");
 }
 
