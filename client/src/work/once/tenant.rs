@@ -74,7 +74,11 @@ impl Tenant {
                 "the work of this name has already run for the tenant {other:?}, not for \
                  {name:?}; it did not run again. Give each tenant's work its own name"
             ))),
-            (Some(name), None) if Tenant(name.into()).matches(&other) => Ok(None),
+            (Some(name), None)
+                if name.len() <= other.0.len() && Tenant(name.into()).matches(&other) =>
+            {
+                Ok(None)
+            }
             _ => Ok((!self.matches(&other)).then_some(other)),
         }
     }
@@ -112,8 +116,11 @@ mod tests {
     }
 
     #[test]
-    fn name_stands_for_the_first_schema_of_a_record_without_one() {
+    fn name_stands_for_the_start_of_the_path_of_a_record_without_one() {
         assert!(is_own(("v1,public", None), ("v2,public", Some("v1"))));
+        assert!(is_own(("v1,a,public", None), ("v2,a", Some("v1,a"))));
+        assert!(!is_own(("v1,b,public", None), ("v2,a", Some("v1,a"))));
+        assert!(!is_own(("v1", None), ("v2,a", Some("v1,a"))));
         assert!(!is_own(("v10,public", None), ("v2,public", Some("v1"))));
     }
 }

@@ -45,9 +45,9 @@ impl TransactionOnceOptions {
     /// Names the tenant, so that its results stay its own if its schema or database gets another
     /// name. By default, the search path or the current database identifies it.
     ///
-    /// Each tenant needs its own name, of 1 to 1,024 bytes, and must keep it. If the records already
-    /// exist, use the database or the first schema with which they were written. For example, pass
-    /// `v1` when the path changes from `v1, public` to `v2, public`.
+    /// Each tenant needs its own name, of 1 to 1,024 bytes, and must keep it. The name also gets the
+    /// older records whose database has that name, or whose path begins with it. So if the path changes
+    /// from `v1, acme` to `v2, acme`, pass `v1,acme`: the old path up to the tenant's own schema.
     pub fn tenant(mut self, name: impl Into<String>) -> TransactionOnceOptions {
         self.tenant = Some(name.into());
         self
