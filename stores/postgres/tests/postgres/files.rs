@@ -4,7 +4,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use rcgen::{CertificateParams, KeyPair};
-use tenure_blocking::Error;
+use tenure_blocking::{Config, Error};
 use tenure_support::servers::postgres::{Server, connect, new_folder, write_private};
 use tenure_support::{free_address, leave_out, saved_on_windows};
 
@@ -69,18 +69,17 @@ fn password_file_and_certificates_work_as_windows_saves_them() {
     );
 }
 
-/// Runs itself again, with a user database of its own. Each file is unusable, so an error names it.
+/// Runs itself again, with a user database of its own. The password file is too large, so an
+/// error names it.
 #[test]
 fn files_of_libpq_are_found_without_the_variable_home() {
     const URL: &str = "TENURE_TEST_URL";
     if let Ok(url) = env::var(URL) {
         let error = connect(&url, "").unwrap_err();
         assert!(error.to_string().contains(".pgpass"), "{error}");
-        if cfg!(feature = "tls") {
-            let error =
-                connect("postgres://tenure:secret@localhost:1/a", "sslmode=require").unwrap_err();
-            assert!(error.to_string().contains("root.crt"), "{error}");
-        }
+        let config = Config::from_url("postgres://db/shop?sslmode=require").unwrap();
+        let authority = config.database().unwrap().setting("ca");
+        assert!(authority.is_some_and(|file| file.ends_with("root.crt")));
         return;
     }
 
