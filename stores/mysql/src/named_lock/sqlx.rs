@@ -1,22 +1,40 @@
 //! The same functions for connections of [sqlx](::sqlx).
+//!
+//! The pool of sqlx does not release these locks. If [`lock_with`] is dropped, it closes a
+//! `PoolConnection`, but cannot reach one behind `&mut *connection` or a transaction. And a task can
+//! be cancelled while it holds the lock. So let the pool close the connection in any case:
+//!
+//! ```no_run
+//! use tenure::TransactionLockOptions;
+//! use tenure::mysql::{named_lock, transaction};
+//!
+//! # async fn book(pool: &sqlx::MySqlPool) -> Result<(), Box<dyn std::error::Error>> {
+//! let mut connection = pool.acquire().await?;
+//! connection.close_on_drop();
+//! let mut transaction = transaction::sqlx::begin_read_committed_on(&mut connection).await?;
+//! let options = TransactionLockOptions::new();
+//! let _timer = named_lock::sqlx::lock_with(&mut transaction, "seats", &options).await?;
+//! // ... read and write ...
+//! transaction.commit().await?;
+//! named_lock::sqlx::unlock(&mut connection, "seats").await?;
+//! # Ok(()) }
+//! ```
+
+use std::mem::DropGuard;
 
 use ::sqlx::pool::PoolConnection;
-use ::sqlx::{
-    AssertSqlSafe, Connection as _, Error, Executor as _, MySql, MySqlConnection, Row as _,
-};
-use futures_util::TryStreamExt as _;
+use ::sqlx::{AssertSqlSafe, Error, Executor as _, MySql, MySqlConnection, Row as _};
 use tenure_client::internal::TransactionRequest;
 use tenure_client::{HoldTimer, TransactionLockError, TransactionLockOptions};
 
 use super::{IN_TRANSACTION, STORE, echo, is_success, lock_sql, unlock_sql};
-use crate::transaction::any::NO_SAVEPOINT;
-use crate::transaction::sqlx::{ReadCommitted, error_code};
+use crate::transaction::sqlx::{ReadCommitted, TRANSACTION_IS_OPEN, error_code};
 
-/// The message of a lock ends with a statement that fails on this name. Only a dropped call leaves
-/// that error unread. A pool then closes the connection, which releases the lock. sqlx offers no
-/// other way to tell the pool.
-const IF_DROPPED: &str = "`named_lock was dropped, so close this connection`";
-const UNKNOWN_COLUMN: u16 = 1054;
+/// Fails inside a transaction, and changes nothing outside one. sqlx itself does not know of a plain
+/// `begin`. Each kind of server reads its own comment. MariaDB's subquery then has two rows.
+const REFUSE_TRANSACTION: &str = "/*!80000 set @@transaction_read_only = @@transaction_read_only */ \
+    /*M! set @tenure_none = (select null union all select null from dual where @@in_transaction) */;";
+const SEVERAL_ROWS: u16 = 1242;
 
 mod sealed {
     use super::*;
@@ -30,6 +48,9 @@ mod sealed {
         const IS_READ_COMMITTED: bool = false;
 
         fn connection(&mut self) -> &mut MySqlConnection;
+
+        /// Keeps a connection that may hold a lock out of its pool.
+        fn discard(&mut self) {}
     }
 }
 
@@ -43,6 +64,10 @@ impl sealed::Lockable for MySqlConnection {
 impl sealed::Lockable for PoolConnection<MySql> {
     fn connection(&mut self) -> &mut MySqlConnection {
         self
+    }
+
+    fn discard(&mut self) {
+        self.close_on_drop();
     }
 }
 
@@ -64,45 +89,29 @@ pub async fn lock_with<C: sealed::Lockable>(
     name: impl AsRef<[u8]>,
     options: &TransactionLockOptions,
 ) -> Result<HoldTimer, TransactionLockError<Error>> {
-    let connection = connection.connection();
+    let mut connection = DropGuard::new(connection, C::discard);
+    let check = if C::IS_READ_COMMITTED {
+        ""
+    } else {
+        REFUSE_TRANSACTION
+    };
     let mut call = TransactionRequest::start(STORE, name.as_ref(), options);
-    loop {
-        let locked = lock_within(
-            connection,
-            C::IS_READ_COMMITTED,
-            name.as_ref(),
-            call.next_wait_ms(),
-        )
-        .await;
-        if let Some(timer) = call.handle(locked)? {
-            return Ok(timer);
+    let outcome = loop {
+        let sql = check.to_owned() + &lock_sql(name.as_ref(), call.next_wait_ms());
+        let locked = ask(connection.connection(), sql).await.map_err(explain);
+        if let Some(outcome) = call.handle(locked).transpose() {
+            break outcome;
         }
-    }
+    };
+    DropGuard::dismiss(connection);
+    outcome
 }
 
-async fn lock_within(
-    connection: &mut MySqlConnection,
-    is_read_committed: bool,
-    name: &[u8],
-    wait_ms: u32,
-) -> Result<bool, Error> {
-    let sql = lock_sql(name, wait_ms);
-    if is_read_committed {
-        return Ok(ask(connection, sql, &format!("select {IF_DROPPED}"))
-            .await?
-            .0);
+fn explain(error: Error) -> Error {
+    match error_code(&error) {
+        Some(TRANSACTION_IS_OPEN | SEVERAL_ROWS) => Error::InvalidArgument(IN_TRANSACTION.into()),
+        _ => error,
     }
-    if !connection.is_in_transaction() {
-        // sqlx does not know of a plain `begin`. The release fails unless a transaction is open.
-        let end =
-            format!("savepoint {IF_DROPPED}; release savepoint {IF_DROPPED}; select {IF_DROPPED}");
-        match ask(connection, sql, &end).await? {
-            (is_locked, Some(NO_SAVEPOINT)) => return Ok(is_locked),
-            (true, _) => drop(unlock(connection, name).await?),
-            (false, _) => {}
-        }
-    }
-    Err(Error::InvalidArgument(IN_TRANSACTION.into()))
 }
 
 /// Releases a name once. Returns `false` if this connection does not hold it.
@@ -113,27 +122,16 @@ pub async fn unlock(
     connection: &mut MySqlConnection,
     name: impl AsRef<[u8]>,
 ) -> Result<bool, Error> {
-    ask(connection, unlock_sql(name.as_ref()), "")
-        .await
-        .map(|(was_held, _)| was_held)
+    ask(connection, unlock_sql(name.as_ref())).await
 }
 
-/// Returns the answer to `sql`, and the code of the error that `end` is meant to cause.
-async fn ask(
-    connection: &mut MySqlConnection,
-    sql: String,
-    end: &str,
-) -> Result<(bool, Option<u16>), Error> {
+async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {
     let number = echo::next();
-    let mut rows = connection.fetch(AssertSqlSafe(format!("{sql}, {number};{end}")));
-    let row = rows.try_next().await?.ok_or_else(echo::missing)?;
-    let ended = rows.try_next().await;
-    let code = ended.as_ref().err().and_then(error_code);
-    if !matches!(code, Some(NO_SAVEPOINT | UNKNOWN_COLUMN)) {
-        ended?;
-    }
+    let sql = format!("{sql}, {number}");
+    let row = connection.fetch_optional(AssertSqlSafe(sql)).await?;
+    let row = row.ok_or_else(echo::missing)?;
     if row.try_get_unchecked(1).ok() != Some(number) {
         return Err(echo::missing().into());
     }
-    Ok((is_success(row.try_get_unchecked(0)?)?, code))
+    Ok(is_success(row.try_get_unchecked(0)?)?)
 }

@@ -31,6 +31,9 @@ use crate::{echo, warning};
 
 kinds::define!('t, Transaction<'t, MySql>);
 
+/// The error for a setting that cannot change inside a transaction.
+pub(crate) const TRANSACTION_IS_OPEN: u16 = 1568;
+
 /// A transaction that runs in `read committed`. Like that of sqlx, it dereferences to its
 /// connection, so queries take `&mut *transaction`.
 #[derive(Debug)]
@@ -124,10 +127,9 @@ pub async fn begin_read_committed_on(
 /// Sets the level of the next transaction. Like `begin`, it first commits a transaction of which
 /// sqlx knows nothing. A dropped begin leaves one, in which others may have written since.
 async fn set_read_committed(connection: &mut MySqlConnection) -> Result<(), Error> {
-    const IN_TRANSACTION: u16 = 1568;
     let mut result = Executor::execute(&mut *connection, SET_READ_COMMITTED).await;
     let code = result.as_ref().err().and_then(error_code);
-    if code == Some(IN_TRANSACTION) && !connection.is_in_transaction() {
+    if code == Some(TRANSACTION_IS_OPEN) && !connection.is_in_transaction() {
         Executor::execute(&mut *connection, "commit").await?;
         result = Executor::execute(connection, SET_READ_COMMITTED).await;
     }

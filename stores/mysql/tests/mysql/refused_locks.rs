@@ -68,7 +68,10 @@ fn named_lock_of_sqlx_is_refused_only_inside_a_plain_transaction() {
             connection.execute("begin").await.unwrap();
             let attempt = lock_with(&mut connection, "sqlx:plain", &options).await;
             assert!(format!("{attempt:?}").contains("before the transaction"));
-            connection.execute("rollback").await.unwrap();
+            connection
+                .execute("rollback; set autocommit = 0")
+                .await
+                .unwrap();
 
             assert!(
                 lock_with(&mut connection, "sqlx:plain", &options)

@@ -366,6 +366,16 @@ mod with_sqlx {
                 work.await;
                 return Ok(unlock(&mut connection, name).await?);
             }
+            if call == Call::NamedLockInTransaction {
+                // The reference asks for these steps.
+                let mut connection = self.acquire().await?;
+                connection.close_on_drop();
+                let mut open = mysql::begin_read_committed_on(&mut connection).await?;
+                lock_with(&mut open, name, &patient()).await?;
+                work.await;
+                open.commit().await?;
+                return Ok(unlock(&mut connection, name).await?);
+            }
             let mut open = mysql::begin_read_committed(self).await?;
             in_transaction!(
                 tenure_mysql::transaction::sqlx,
@@ -374,10 +384,7 @@ mod with_sqlx {
                 call,
                 name,
                 work,
-                {
-                    lock_with(&mut open, name, &patient()).await?;
-                    unlock(&mut open, name).await?
-                }
+                Err(format!("MySQL has no {call:?}"))?
             )
         }
     }
