@@ -58,7 +58,7 @@ impl Tenant {
     /// tenant's.
     ///
     /// # Errors
-    /// If the record names another tenant than `name`.
+    /// If the caller or the record names a tenant, and the two do not match.
     pub(super) fn other_path(
         &self,
         name: Option<&str>,
@@ -79,7 +79,10 @@ impl Tenant {
             {
                 Ok(None)
             }
-            _ => Ok((!self.matches(&other)).then_some(other)),
+            _ if self.matches(&other) => Ok(None),
+            // Names are for tenants whose schemas may look alike.
+            (Some(_), None) | (None, Some(_)) => Err(self.refuse(&other)),
+            (None, None) => Ok(Some(other)),
         }
     }
 

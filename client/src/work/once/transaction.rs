@@ -45,9 +45,10 @@ impl TransactionOnceOptions {
     /// Names the tenant, so that its results stay its own if its schema or database gets another
     /// name. By default, the search path or the current database identifies it.
     ///
-    /// Each tenant needs its own name, of 1 to 1,024 bytes, and must keep it. The name also gets the
-    /// older records whose database has that name, or whose path begins with it. So if the path changes
-    /// from `v1, acme` to `v2, acme`, pass `v1,acme`: the old path up to the tenant's own schema.
+    /// Each tenant needs its own name, of 1 to 1,024 bytes, and must keep it. A name also gets the
+    /// older records of the database with that name, or of a path that begins with it. So if records
+    /// exist, use their path up to the tenant's own schema, without spaces. With `v1,acme`, the
+    /// records from `v1, acme, public` stay valid under `v2, acme, public`.
     pub fn tenant(mut self, name: impl Into<String>) -> TransactionOnceOptions {
         self.tenant = Some(name.into());
         self
@@ -104,7 +105,7 @@ impl InTransaction {
     /// Returns the path of the record, unless that is known to be the tenant's own.
     ///
     /// # Errors
-    /// [`Error::Misconfigured`] if the caller and the record name different tenants.
+    /// [`Error::Misconfigured`] if the caller or the record names a tenant, and the two do not match.
     pub fn other_path(&self, tenant: &Tenant, record: &Record) -> Result<Option<Tenant>, Error> {
         tenant.other_path(
             self.tenant_name.as_deref(),

@@ -250,11 +250,15 @@ async fn is_same_tenant<S: Statements>(
     own: &Tenant,
     other: &Tenant,
 ) -> Result<bool, S::Error> {
+    if own.matches(other) {
+        return Ok(true);
+    }
+    // Equal, because a tenant whose schema is still empty would otherwise match each longer path.
     let digits = transaction
         .query(&relevant_schemas_sql([own, other]))
         .await?;
     let (own, other) = tenant_and_record(&digits.unwrap_or_default());
-    Ok(other.is_some_and(|other| own.matches(&Tenant(other))))
+    Ok(other == Some(own.0))
 }
 
 /// Undoes the work. Also succeeds if the connection has ended, because nothing can commit then.

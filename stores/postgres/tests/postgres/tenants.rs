@@ -82,6 +82,7 @@ fn tenant_never_gets_the_result_of_another() {
         ("public", "a, public"),
         (r#""a,b", public"#, "a, b, public"),
         ("empty, a, public", "empty, b, public"),
+        ("public, b", "public, empty"),
     ] {
         assert_eq!(pay(first, first).unwrap(), first);
         assert_refused(pay(first, second));
@@ -90,7 +91,7 @@ fn tenant_never_gets_the_result_of_another() {
     assert_eq!(pay("public", "own, public").unwrap(), "own, public");
     assert_eq!(
         database.session().number("select count(*) from payments"),
-        6
+        7
     );
 
     // Without its tables, the schema of a tenant that has left must not pass for an empty one.
@@ -172,5 +173,7 @@ fn named_tenant_keeps_its_results_with_a_new_schema() {
         assert_refused(pay_as("b", name, "b, public"));
         assert_eq!(pay_as("a", name, "a2, public").unwrap(), "a, public");
     }
+    pay(&database, "unnamed", "empty, public", "").unwrap();
+    assert_refused(pay_as("extensions", "unnamed", "extensions, public"));
     assert_refused(pay_as("", "other", "public"));
 }
