@@ -11,8 +11,8 @@ use super::tls_mode::TlsMode;
 const SCRAM: &str = "scram-sha-256";
 const WEAKER_METHODS: [&str; 2] = ["password", "md5"];
 
-/// A service can name a host, which would select other locks, and any of the settings below. So
-/// the URL must name the host, and say how the password is protected.
+/// A service can name a host and a database, which would select other locks, and any of the settings
+/// below. So the URL must name both, and say how the password is protected.
 pub(super) fn refuse_service(
     settings: &Settings,
     hosts: &[(String, Option<u16>)],
@@ -22,10 +22,12 @@ pub(super) fn refuse_service(
     let checks_certificate = requires_tls(settings) && settings.get("ca").is_some();
     let is_local = hosts.iter().all(is_socket) && settings.get("hostaddr").is_none();
     let is_protected = settings.get("tls").is_some() || checks_certificate || is_local;
-    if variable("PGSERVICE").is_some() && !(names_host && is_protected) {
+    let names_locks = names_host && settings.get("database").is_some();
+    if variable("PGSERVICE").is_some() && !(names_locks && is_protected) {
         return Err(
-            "PGSERVICE is set, but Tenure reads no service file; name the host in the URL, and say \
-            there how to protect the password, as with sslmode=verify-full&sslrootcert=FILE"
+            "PGSERVICE is set, but Tenure reads no service file; name the host, port, user and \
+            database in the URL, and say there how to protect the password, as with \
+            sslmode=verify-full&sslrootcert=FILE"
                 .into(),
         );
     }
@@ -188,19 +190,19 @@ mod tests {
     fn service_is_never_applied() {
         let variables = [("PGSERVICE", "shop"), ("PGHOST", "h")];
         for url in [
-            "postgres://h",
-            "postgres://",
-            "postgres://?tls=off",
-            "postgres://h?sslmode=require",
-            "postgres://h?sslmode=verify-full",
-            "postgres://%2Frun,h",
-            "postgres://%2Frun?hostaddr=192.0.2.1",
+            "postgres://h/shop",
+            "postgres:///shop?tls=off",
+            "postgres://h?tls=off",
+            "postgres://h/shop?sslmode=require",
+            "postgres://h/shop?sslmode=verify-full",
+            "postgres://%2Frun,h/shop",
+            "postgres://%2Frun/shop?hostaddr=192.0.2.1",
         ] {
             assert!(refusal(url, &variables).expect(url).contains("PGSERVICE"));
         }
         for url in [
-            "postgres://h?tls=off",
-            "postgres://h?sslmode=verify-full&sslrootcert=ca.pem",
+            "postgres://h/shop?tls=off",
+            "postgres://h/shop?sslmode=verify-full&sslrootcert=ca.pem",
             "postgres://%2Frun/shop",
             "postgres:///shop?host=/run",
         ] {
