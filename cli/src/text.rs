@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn only_unprintable_characters_are_escaped() {
-        for text in ["größe 42", "it's \"a\\b\"", "注文:1", "e\u{301}"] {
+        for text in ["größe 42", "it's \"a\\b\"", "注文:1", "e\u{301}", "किताबें"]
+        {
             assert_eq!(escape_unprintable(text.as_bytes()), text);
         }
         for (bytes, shown) in [

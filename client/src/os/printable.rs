@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory as _};
+
 /// Converts bytes into one line that is safe to print on a terminal. Escapes control characters,
 /// invalid UTF-8 and Unicode direction marks.
 pub fn escape_unprintable(bytes: &[u8]) -> String {
@@ -19,13 +21,12 @@ pub fn escape_unprintable(bytes: &[u8]) -> String {
     text
 }
 
-/// Returns whether a character can be printed without escaping. A character is printable if
-/// `escape_debug` does not change it. Quotes and backslashes are also printable, although
-/// `escape_debug` escapes them.
+/// Returns whether a character can be printed without escaping. `escape_debug` also escapes quotes,
+/// backslashes and combining marks, without which words in many scripts are unreadable.
 fn is_printable(c: char) -> bool {
-    // Put an `a` before `c`, because `escape_debug` would escape a combining character at the start
-    // of a string.
-    matches!(c, '"' | '\'' | '\\') || format!("a{c}").escape_debug().count() == 2
+    matches!(c, '"' | '\'' | '\\')
+        || c.escape_debug().len() == 1
+        || c.general_category_group() == GeneralCategoryGroup::Mark
 }
 
 /// Returns a path as a message shows it.
