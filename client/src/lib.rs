@@ -102,7 +102,7 @@ pub use credentials::value::Credentials;
 pub use net::tls::Tls;
 pub use observers::clock_comparison::ClockStep;
 pub use observers::observer::{Event, LockContext, ObservedLock, Observer};
-pub use work::once::transaction::TransactionOnceOptions;
+pub use work::once::transaction_options::TransactionOnceOptions;
 
 // Its path is the target of its logs, by which users filter.
 #[cfg(any(feature = "metrics", feature = "opentelemetry", feature = "tracing"))]

@@ -8,4 +8,5 @@ pub(crate) mod spawned;
 pub(crate) mod tenant;
 #[cfg(feature = "system")]
 pub(crate) mod transaction;
+pub(crate) mod transaction_options;
 pub(crate) mod unused_lock;
