@@ -155,14 +155,16 @@ fn file(path: &Path) -> Result<TestedStore, Failure> {
         }),
         advance_time: Box::new(move |seconds| {
             let (ms, us) = (seconds * 1_000, seconds * 1_000_000);
+            // The reference follows a clock that goes back, as only rows without a stamp do.
+            let stamp = format!("boot = iif({ms} < 0, null, boot)");
             other(&format!(
-                "update tenure_locks set until_ms = until_ms - {ms};
-                update tenure_holders set until_ms = until_ms - {ms};
+                "update tenure_locks set until_ms = until_ms - {ms}, {stamp};
+                update tenure_holders set until_ms = until_ms - {ms}, {stamp};
                 update tenure_locks set value = cast('*' || (cast(substr(cast(value as text), 2) as integer) - {us}) as blob)
                 where substr(value, 1, 1) = x'2a' and length(value) > 1;
                 update tenure_forced set until_ms = until_ms - {ms};
                 update tenure_fences set fence = fence - {us};
-                update tenure_queue set came_us = came_us - {us}, alive_ms = alive_ms - {ms};"
+                update tenure_queue set came_us = came_us - {us}, alive_ms = alive_ms - {ms}, {stamp};"
             ))
         }),
     })
