@@ -85,7 +85,7 @@ fn print(title: &str, url: &str) -> BenchResult<()> {
         }
         Ok::<_, Failure>(open.commit().await?)
     };
-    let times = in_turns(ROUNDS, &mut ROWS.map(|(_, call)| call), |call| {
+    let mut time = |call: &mut Call| {
         let began = Instant::now();
         for _ in 0..CALLS {
             match *call {
@@ -95,7 +95,11 @@ fn print(title: &str, url: &str) -> BenchResult<()> {
             }
         }
         Ok((began.elapsed() / CALLS).as_secs_f64())
-    })?;
+    };
+    // The server ends its process after a logout, which would slow down the next row.
+    let [mut logged_in @ .., login] = ROWS.map(|(_, call)| call);
+    let mut times = in_turns(ROUNDS, &mut logged_in, &mut time)?;
+    times.extend(in_turns(ROUNDS, &mut [login], time)?);
 
     for ((name, _), own) in ROWS.iter().zip(&times) {
         let micros = 1e6 * median(own.iter().copied());
