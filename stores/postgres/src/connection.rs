@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, join, join_all, select, try_join_all};
 use tenure_client::engine::Bytes;
+use tokio::sync::Mutex;
 use tokio::time;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -42,7 +43,15 @@ pub(crate) struct PostgresConnection {
     /// The statements of [messages](crate::message) that the session has prepared. `None` if a
     /// pooler may change the session.
     pub(crate) prepared: Option<RefCell<HashSet<u64>>>,
-    pinned_schema: OnceCell<String>,
+    pooled: OnceCell<Pooled>,
+}
+
+/// What a connection through a pooler needs, because other clients use its sessions too.
+struct Pooled {
+    /// `;` and the statement that selects the schema of the locks.
+    select_schema: String,
+    /// Locked from a request until its reply.
+    turn: Arc<Mutex<()>>,
 }
 
 impl PostgresConnection {
@@ -60,7 +69,7 @@ impl PostgresConnection {
             survey,
             is_subscribed: Cell::new(false),
             prepared: None,
-            pinned_schema: OnceCell::new(),
+            pooled: OnceCell::new(),
         })
     }
 
@@ -75,18 +84,20 @@ impl PostgresConnection {
         format!("pg_backend_pid() <> {}", self.login.process.unwrap_or(0))
     }
 
-    /// Makes later messages select this schema, whose name is quoted for SQL. A pooler gives each
-    /// message any session, in which the application may have set its own search path.
-    pub(crate) fn pin_schema(&self, schema: Option<&str>) {
-        let statement = format!(";set local search_path = {}", schema.unwrap_or("''"));
-        let result = self.pinned_schema.set(statement);
+    /// Makes later messages take turns and select this schema, whose name is quoted for SQL. A pooler
+    /// gives each message any session, in which the application may have set its own search path.
+    pub(crate) fn set_pooled(&self, schema: Option<&str>) {
+        let result = self.pooled.set(Pooled {
+            select_schema: format!(";set local search_path = {}", schema.unwrap_or("''")),
+            turn: Arc::default(),
+        });
         debug_assert!(result.is_ok(), "a connection stays in its schema");
     }
 
     /// Returns `;` and the statement that a message needs before it names a table. It is empty on a
     /// direct connection.
     pub(crate) fn select_schema(&self) -> &str {
-        self.pinned_schema.get().map_or("", String::as_str)
+        self.pooled.get().map_or("", |it| &it.select_schema)
     }
 
     /// Returns how the connection is protected, and what each host answered when it was opened.
@@ -151,7 +162,8 @@ impl PostgresConnection {
         self.messages(timeout, vec![sql])?.remove(0)
     }
 
-    /// Executes messages in order, in one round trip. Each is a transaction of its own.
+    /// Executes messages in order, each as a transaction of its own. A direct connection needs one
+    /// round trip for all.
     ///
     /// If a reply is missing, cancels the message. Otherwise, a server process that waits for a
     /// standby would outlive the connection. It never does so through a pooler: the driver closes
@@ -173,16 +185,20 @@ impl PostgresConnection {
             Duration::ZERO
         };
 
+        let requests = Vec::from_iter(messages.into_iter().map(|sql| {
+            let client = Arc::clone(&client);
+            self.in_turn(async move { client.simple_query(&sql).await })
+        }));
         let (replies, cancelling) = self.runtime.run(async move {
             let cancel_at = time::Instant::now() + (timeout - early);
             // A cancelled commit looks like a success, although the standby does not have it. So no
             // later reply counts.
-            let client = &client;
             let cancel = &cancel;
             let missed_standby = &missed_standby;
-            let execute = |sql: String| async move {
-                let mut reply = pin!(client.simple_query(&sql));
-                let in_time = time::timeout_at(cancel_at, &mut reply).await;
+            let execute = |request| async move {
+                let mut reply = pin!(request);
+                let in_time: Result<Result<_, Error>, _> =
+                    time::timeout_at(cancel_at, &mut reply).await;
                 let cancelling = (may_cancel && in_time.is_err())
                     .then(|| tokio::spawn(time_limited(CANCEL_TIMEOUT, cancel())));
                 if cancelling.is_some() {
@@ -196,8 +212,7 @@ impl PostgresConnection {
                 (reply, cancelling)
             };
 
-            // All messages are sent before the first reply is awaited.
-            let done = join_all(messages.into_iter().map(execute)).await;
+            let done = join_all(requests.into_iter().map(execute)).await;
             done.into_iter().unzip::<_, _, Vec<_>, Vec<_>>()
         })?;
 
@@ -250,8 +265,8 @@ impl PostgresConnection {
     /// Sends a message without waiting for its result.
     pub(crate) fn start(&self, sql: String) {
         let client = Arc::clone(&self.login.client);
-        self.runtime
-            .spawn(async move { drop(client.batch_execute(&sql).await) });
+        let request = async move { drop(client.batch_execute(&sql).await) };
+        self.runtime.spawn(self.in_turn(request));
     }
 
     /// Returns whether the server notifies this client of releases.
@@ -293,11 +308,33 @@ impl PostgresConnection {
         Ok(Arc::clone(&self.login.client))
     }
 
+    /// Behind a pooler, delays a request until the earlier ones have their replies. PgBouncer 1.18
+    /// takes a session for idle after the first reply. If the client leaves then, another client gets
+    /// the second one.
+    fn in_turn<F>(&self, request: F) -> impl Future<Output = F::Output> + use<F>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let turn = self.pooled.get().map(|it| Arc::clone(&it.turn));
+        async move {
+            let Some(turn) = turn else {
+                return request.await;
+            };
+            // A task keeps the turn even if the caller stops waiting for the reply.
+            let task = tokio::spawn(async move {
+                let _turn = turn.lock().await;
+                request.await
+            });
+            task.await.expect("the driver does not panic")
+        }
+    }
+
     fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
         statement: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, PostgresError> {
+        let statement = self.in_turn(statement);
         let done = self
             .runtime
             .run(async move { time::timeout(timeout, statement).await })?;

@@ -4,7 +4,6 @@
 use tenure_client::internal::search_path;
 use tenure_client::{DatabaseUrl, StoreFault};
 
-use crate::decode::integer;
 use crate::error::{self, PostgresError};
 use crate::message::bytes;
 use crate::table::{
@@ -33,6 +32,10 @@ const REFUSE_SECOND_SET: &str = "do $$ declare others text := (select string_agg
     begin if others is not null and to_regclass('tenure_locks') is null then
       raise sqlstate 'TN001' using message = 'the locks are in the schema ' || others || ', which this user does not search or may not use';
     end if; end $$;";
+
+/// Selects a row if several schemas have the tables.
+const SECOND_SET: &str = "select 1 from pg_class
+    where relname = 'tenure_locks' and relkind in ('r', 'p') and relpersistence <> 't' offset 1";
 
 /// Fails while `pg_restore` runs, because it fails if a table exists already. `crate::error` knows
 /// the code.
@@ -75,7 +78,7 @@ pub(crate) fn select(
         }
     };
     if table.connection.is_pooled(greeting.process) {
-        table.connection.pin_schema(greeting.schema.as_deref());
+        table.connection.set_pooled(greeting.schema.as_deref());
     }
     Ok(greeting)
 }
@@ -89,8 +92,7 @@ fn greet_without_a_path(
     table: &PostgresTable<'_>,
 ) -> Result<(Greeting, Option<String>), PostgresError> {
     let results = table.query_all(&format!(
-        "{GREETING}; select {}, (select count(*) from pg_class where relname = 'tenure_locks' and relkind in ('r', 'p') and relpersistence <> 't')
-        from set_config('search_path', null, true) where {}",
+        "{GREETING}; select {} from set_config('search_path', null, true) where {}",
         schema_of_locks!(),
         table.connection.is_pooled_sql()
     ))?;
@@ -101,11 +103,11 @@ fn greet_without_a_path(
     let Some(row) = default.first() else {
         return Ok((greeting, None));
     };
-    let (default, sets_of_tables) = (row.get(0), integer(row.get(1)));
+    let default = row.get(0);
     if !greeting.has_locks_table {
         return Ok((greeting, default.map(String::from)));
     }
-    if default != greeting.schema.as_deref() && sets_of_tables > 1 {
+    if default != greeting.schema.as_deref() && table.query(SECOND_SET)?.first().is_some() {
         return Err(PostgresError::advised(
             StoreFault::WrongSettings,
             "add schema=NAME to the URL, with the schema that the other clients use",
