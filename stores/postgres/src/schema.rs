@@ -107,7 +107,7 @@ fn greet_without_a_path(
     if !greeting.has_locks_table {
         return Ok((greeting, default.map(String::from)));
     }
-    if default != greeting.schema.as_deref() && table.query(SECOND_SET)?.first().is_some() {
+    if default != greeting.schema.as_deref() && !table.query(SECOND_SET)?.is_empty() {
         return Err(PostgresError::advised(
             StoreFault::WrongSettings,
             "add schema=NAME to the URL, with the schema that the other clients use",
