@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    SigningKey, date_time_ymd,
+    PKCS_ECDSA_P256_SHA256, SigningKey, date_time_ymd,
 };
 
 use crate::Failure;
@@ -44,7 +44,7 @@ impl Authority {
         let mut params = CertificateParams::new(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let pem = params.self_signed(&key)?.pem();
         Ok(Self {
             issuer: Issuer::new(params, key),
@@ -92,7 +92,7 @@ impl Authority {
     /// # Errors
     /// If it cannot be created.
     pub fn client_of_version_1(&self) -> Result<(Vec<u8>, String), Failure> {
-        let (mut params, key) = (CertificateParams::new(Vec::new())?, KeyPair::generate()?);
+        let (mut params, key) = (CertificateParams::new(Vec::new())?, new_key()?);
         params.distinguished_name.push(DnType::CommonName, "tenure");
         let modern = params.signed_by(&key, &self.issuer)?;
         let parts = der_fields(modern.der());
@@ -114,7 +114,7 @@ impl Authority {
     }
 
     fn sign(&self, params: &CertificateParams) -> Result<CertifiedKey, Failure> {
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         Ok(CertifiedKey {
             certificate,
@@ -170,4 +170,9 @@ fn params(names: &[&str], purpose: ExtendedKeyUsagePurpose) -> Result<Certificat
     params.extended_key_usages.push(purpose);
     params.distinguished_name.push(DnType::CommonName, "tenure");
     Ok(params)
+}
+
+/// Uses P-256, because embedded-tls knows no other curve by default.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
