@@ -6,8 +6,8 @@ use http::StatusCode;
 use http::request::Parts;
 
 use crate::held::HeldLock;
-use crate::idempotency::handler_key::IdempotencyKey;
-use crate::idempotency::on_retry::OnRetry;
+use crate::idempotency::IdempotencyKey;
+use crate::on_retry::OnRetry;
 
 const NO_LOCK: &str = "This route has no lock: add `.route_layer(LockLayer::new(..))` to it";
 const NO_KEY: &str =

@@ -8,7 +8,18 @@ use http::Extensions;
 use tenure_client::internal::{WorkPoller, finish_work};
 use tenure_client::{Error, Lock, WaitLost};
 
-use crate::settings::HoldUntil;
+/// When the lock of a request is released.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum HoldUntil {
+    /// When the handler has returned its response, before the body is sent. A slow client then does
+    /// not keep the lock, but the next request can change a file that the body still reads.
+    Head,
+    /// When the response body has ended or is dropped. Use this for handlers that still work while
+    /// they stream the body.
+    #[default]
+    Body,
+}
 
 /// Holds the lock, and notices when it is lost.
 #[derive(Debug)]

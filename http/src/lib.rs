@@ -96,6 +96,7 @@ mod guard;
 mod held;
 mod idempotency;
 mod layer;
+mod on_retry;
 mod refusal;
 mod rejection;
 mod relay;
@@ -109,11 +110,13 @@ mod trail;
 
 pub use body::{RequestBody, ResponseBody};
 pub use future::ResponseFuture;
+pub use guard::HoldUntil;
 pub use held::HeldLock;
 pub use idempotency::{
-    Fingerprinted, IdempotencyKey, IdempotencyLayer, IdempotencyService, KeyReused, OnRetry,
+    Fingerprinted, IdempotencyKey, IdempotencyLayer, IdempotencyService, InTransaction, KeyReused,
+    Leased,
 };
 pub use layer::LockLayer;
+pub use on_retry::OnRetry;
 pub use rejection::{Rejection, RejectionReason};
 pub use service::LockService;
-pub use settings::HoldUntil;

@@ -14,11 +14,11 @@ use tower_service::Service;
 use crate::acquire::acquire;
 use crate::body::ResponseBody;
 use crate::future::ResponseFuture;
-use crate::guard::OuterLocks;
+use crate::guard::{HoldUntil, OuterLocks};
 use crate::held::HeldLock;
 use crate::rejection::Rejection;
 use crate::relay::BoxError;
-use crate::settings::{HoldUntil, LayerSettings};
+use crate::settings::LayerSettings;
 use crate::trail::{Trail, refuse};
 
 /// The service that a [`LockLayer`](crate::LockLayer) wraps around another service.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http::response::Parts;
 use http::{Extensions, Response, StatusCode};
 
-use crate::idempotency::OnRetry;
+use crate::on_retry::OnRetry;
 use crate::refusal::Refusals;
 use crate::rejection::{Rejection, RejectionReason};
 

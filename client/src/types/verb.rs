@@ -157,7 +157,7 @@ impl LockOptions {
     }
 
     /// Takes each option that is not set from `earlier`.
-    fn inherit(&mut self, earlier: &LockOptions) {
+    pub(crate) fn inherit(&mut self, earlier: &LockOptions) {
         macro_rules! inherit {
             (values: $($value:ident)*; flags: $($flag:ident)*;) => {
                 // Without `..`, so that a new option cannot be forgotten.

@@ -5,18 +5,24 @@ use std::sync::atomic::Ordering;
 use http::{Request, Response};
 use tower_service::Service;
 
-use super::on_retry::is_final;
-use super::service::KeyedRequest;
-use super::{IdempotencyLayer, stored};
+use super::request::{KeySettings, KeyedRequest};
+use super::stored;
 use crate::body::{RequestBody, ResponseBody};
+use crate::on_retry::is_final;
 use crate::rejection::{Rejection, RejectionReason};
 use crate::service::call;
 
 const UNCHECKED: &str = "The handler has succeeded without calling IdempotencyKey::check, so a \
     retry could repeat its effect. Check what was done before you try again.";
 
+/// The kind of [`IdempotencyLayer`](crate::IdempotencyLayer) whose records are kept by the
+/// transactions of its handlers.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct InTransaction;
+
 pub(super) async fn respond<S, B, R>(
-    layer: &IdempotencyLayer,
+    keys: &KeySettings,
     inner: S,
     mut keyed: KeyedRequest<B>,
 ) -> Result<Result<Response<ResponseBody<R>>, S::Error>, Rejection>
@@ -27,7 +33,7 @@ where
     keyed.trail.start(keyed.request.extensions_mut());
     let response = call(inner, keyed.request).await;
     if key.is_reused.load(Ordering::Relaxed) {
-        return Err(layer.reject(RejectionReason::KeyReused));
+        return Err(keys.reject(RejectionReason::KeyReused));
     }
     Ok(response.map(|response| {
         let (mut head, body) = response.into_parts();
@@ -36,8 +42,8 @@ where
             && keyed.trail.refusal(Some(&head)).is_none();
         if is_unprotected {
             // The handler has run, so outer layers must not take this for a refusal.
-            let rejection = Rejection::misconfigured(&layer.refusals, UNCHECKED);
-            return layer.refusals.response(&rejection).map(ResponseBody::full);
+            let rejection = Rejection::misconfigured(&keys.refusals, UNCHECKED);
+            return keys.refusals.response(&rejection).map(ResponseBody::full);
         }
         if key.is_replay.load(Ordering::Relaxed) {
             stored::mark_as_replay(&mut head.headers);

@@ -5,52 +5,49 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderName, Request, Response};
+use http::{Request, Response};
 use http_body::Body;
 use tenure_client::internal::{Claim, Plan, Record};
 use tenure_client::once::NoResult;
-use tenure_client::{Error, Locks, Wait};
+use tenure_client::{Error, Locks};
 use tower_service::Service;
 
 use super::fingerprint::Fingerprint;
-use super::run::Run;
-use super::service::KeyedRequest;
-use super::{IdempotencyLayer, TEMPLATE, stored};
-use crate::acquire;
+use super::request::{KeySettings, KeyedRequest, TEMPLATE};
+use super::run::{Run, Storage};
+use super::stored;
 use crate::body::{RequestBody, ResponseBody};
-use crate::guard::{OuterLocks, ResponseGuard};
+use crate::guard::{HoldUntil, OuterLocks, ResponseGuard};
 use crate::held::HeldLock;
-use crate::layer::LockLayer;
 use crate::refusal::Refusals;
 use crate::rejection::{Rejection, RejectionReason};
 use crate::relay::BoxError;
 use crate::service::call;
-use crate::settings::HoldUntil;
+use crate::settings::LockSettings;
 
-/// The settings of a layer that keeps the record itself.
-#[derive(Clone)]
-pub(super) struct Leased {
-    /// The settings for the lock of a key.
-    pub(super) lock: LockLayer,
-    /// Whether the start is recorded, and every failure is stored.
-    pub(super) never_repeats: bool,
-    pub(super) stores_responses: bool,
-    pub(super) more_headers: Vec<HeaderName>,
+/// The kind of [`IdempotencyLayer`](crate::IdempotencyLayer) that runs each request under the lock
+/// of its key, and stores its response.
+#[derive(Clone, Debug)]
+pub struct Leased {
+    pub(super) lock: LockSettings,
+    pub(super) storage: Arc<Storage>,
 }
 
 impl Leased {
-    pub(super) fn new(locks: Locks) -> Leased {
+    pub(super) fn new(locks: Locks, never_repeats: bool) -> Leased {
         Leased {
-            lock: LockLayer::new(locks, TEMPLATE),
-            never_repeats: false,
-            stores_responses: true,
-            more_headers: Vec::new(),
+            lock: LockSettings::new(locks, TEMPLATE),
+            storage: Arc::new(Storage {
+                never_repeats,
+                stores_responses: true,
+                more_headers: Vec::new(),
+            }),
         }
     }
 
     pub(super) async fn respond<S, B, R>(
         &self,
-        layer: &Arc<IdempotencyLayer>,
+        keys: &Arc<KeySettings>,
         inner: S,
         keyed: KeyedRequest<B>,
         started: &AtomicBool,
@@ -69,15 +66,15 @@ impl Leased {
         // If an outer layer holds the same lock, the request would wait for itself.
         let outer = OuterLocks::keep(request.extensions());
         if outer.iter().any(|outer| outer.has_name(&name)) {
-            return Err(Rejection::nested(&layer.refusals));
+            return Err(Rejection::nested(&keys.refusals));
         }
 
-        let claimed = self.claim(name, layer.keep).await;
-        let (plan, lock) = match claimed.map_err(|error| not_claimed(&layer.refusals, error))? {
+        let claimed = self.claim(&name, keys.keep).await;
+        let (plan, lock) = match claimed.map_err(|error| not_claimed(&keys.refusals, error))? {
             (plan, Claim::Granted(lock)) => (plan, lock),
             (plan, Claim::Done(record)) => {
                 let response = replay(&plan, &record, &key.0.fingerprint);
-                let response = response.map_err(|reason| layer.reject(reason))?;
+                let response = response.map_err(|reason| keys.reject(reason))?;
                 return Ok(Ok(response.map(ResponseBody::full)));
             }
         };
@@ -92,8 +89,8 @@ impl Leased {
         guard.announce(extensions);
 
         let run = Run {
-            layer: Arc::clone(layer),
-            leased: self.clone(),
+            keys: Arc::clone(keys),
+            storage: Arc::clone(&self.storage),
             key,
             trail,
             method: request.method().clone(),
@@ -104,19 +101,14 @@ impl Leased {
         Ok(run.respond(call(inner, request)).await)
     }
 
-    async fn claim(&self, name: String, keep: Duration) -> Result<(Plan, Claim), Error> {
-        let mut request = acquire::request(&self.lock.settings, name);
-        if self.never_repeats {
+    async fn claim(&self, name: &str, keep: Duration) -> Result<(Plan, Claim), Error> {
+        let (mut request, may_wait) = self.lock.request(name);
+        if self.storage.never_repeats {
             request = request.at_most_once();
-        }
-        let room = &self.lock.settings.waiting_room;
-        let may_wait = self.lock.settings.wait() != Wait::Now && !room.is_full();
-        if !may_wait {
-            request = request.wait(Duration::ZERO);
         }
         let mut plan = Plan::new(request, keep.into())?;
         if may_wait {
-            plan.wait_in(room.clone());
+            plan.wait_in(self.lock.waiting_room.clone());
         }
         let claim = plan.claim().await?;
         Ok((plan, claim))

@@ -503,7 +503,10 @@ async fn layer_obeys_the_wait_and_the_max_hold_of_its_options() {
     assert_eq!(status_and_minutes(&layer).await, (500, 0));
     let _lock = locks.acquire("a").await.unwrap();
     assert_eq!(status_and_minutes(&layer).await, (409, 2));
-    assert_eq!(status_and_minutes(&layer.wait(minutes(3))).await, (409, 3));
+    let layer = layer.wait(minutes(3));
+    assert_eq!(status_and_minutes(&layer).await, (409, 3));
+    let layer = layer.options(LockOptions::new().wait(minutes(4)));
+    assert_eq!(status_and_minutes(&layer).await, (409, 3));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,9 +1,11 @@
 //! Tests of `in_transaction`. `Locks::once` stands for the transaction here. The example `service`
 //! has a real one.
 
+use tenure_http::InTransaction;
+
 use super::*;
 
-fn in_transaction() -> IdempotencyLayer {
+fn in_transaction() -> IdempotencyLayer<InTransaction> {
     IdempotencyLayer::in_transaction(DAY, user)
 }
 
@@ -17,8 +19,8 @@ async fn replicas_with_and_without_a_lease_share_the_record_of_the_handler() {
         });
         key.check(paid.await.unwrap()).unwrap_or_default()
     });
-    let [new, old] = [in_transaction(), layer(&memory())]
-        .map(|layer| Router::new().route("/pay", handler.clone().layer(layer)));
+    let new = Router::new().route("/pay", handler.clone().layer(in_transaction()));
+    let old = Router::new().route("/pay", handler.layer(layer(&memory())));
     assert_eq!(see(&new, pay()).await, "200 run 1");
     assert_eq!(see(&new, pay()).await, "200 run 1 again");
     assert_eq!(see(&old, pay()).await, "200 run 1 again");
@@ -43,19 +45,15 @@ async fn success_without_a_check_of_the_key_is_an_error() {
     ] {
         let status = StatusCode::from_u16(status).unwrap();
         let respond = move |_| (status, on_retry.map(Extension), "text");
-        assert_eq!(see(&app(in_transaction(), respond), pay()).await, expected);
+        let app = Router::new().fallback(handler(&quick_work(), respond).layer(in_transaction()));
+        assert_eq!(see(&app, pay()).await, expected);
     }
 
     // The refusal of an inner layer is no success of the handler, whatever its status.
     let locks = memory();
     let _order = locks.acquire("order").await.unwrap();
     let lock = LockLayer::new(locks, "order").on_reject(|_| Response::new("later"));
-    let [_, app, _] = arrangements(&in_transaction(), &lock, &quick_work());
+    let app =
+        Router::new().fallback(handler(&quick_work(), numbered).layer((in_transaction(), lock)));
     assert_eq!(see(&app, pay()).await, "200 later");
-}
-
-#[test]
-#[should_panic = "takes no lock and stores no response: remove `time_limit`"]
-fn option_of_a_lease_is_not_ignored() {
-    let _ = in_transaction().time_limit(SECOND);
 }

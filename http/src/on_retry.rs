@@ -19,7 +19,7 @@ pub enum OnRetry {
 
 /// Returns whether the handler must not run again after this response. `errors_are_final` decides
 /// for a status from 400 on.
-pub(super) fn is_final(status: StatusCode, response: &Extensions, errors_are_final: bool) -> bool {
+pub(crate) fn is_final(status: StatusCode, response: &Extensions, errors_are_final: bool) -> bool {
     match response.get::<OnRetry>() {
         Some(choice) => *choice == OnRetry::Replay,
         None => errors_are_final || status.as_u16() < 400,
