@@ -51,7 +51,7 @@ usage: tenure-bench [COMMAND]
               what locks in a database cost, beside SQL written by hand; the arguments select
               workloads, servers, durability and the added round-trip time (default: all)
   neighbours  what a call costs a database server, alone and beside the data of other programs
-  payments    payments through `IdempotencyLayer` on PostgreSQL, beside an insert with a unique key
+  payments    payments through `IdempotencyLayer` on PostgreSQL, beside hand-written ones
   pooler      leases, transaction locks and `transaction::once` on PostgreSQL, directly and behind PgBouncer
   start-up    what `tenure run` costs, beside `flock`; needs `cargo build --release -p tenure-cli`";
 

@@ -19,6 +19,7 @@ pub(crate) mod lead;
 pub(crate) mod queries;
 mod request_options;
 pub(crate) mod transaction;
+pub(crate) mod unattended;
 pub(crate) mod waiting_room;
 pub(crate) mod work_poller;
 pub(crate) mod work_scope;

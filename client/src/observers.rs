@@ -2,3 +2,4 @@
 
 pub(crate) mod clock_comparison;
 pub(crate) mod observer;
+pub(crate) mod reporter;

@@ -21,6 +21,7 @@
 //! | `tenure.lock.late_renewals` | `tenure_lock_late_renewals_total` | counter | the number of renewals that were confirmed so late that the next renewal was already due |
 //! | `tenure.once.calls` | `tenure_once_calls_total` | counter | the number of runs and replays of [`once`](crate::Request::once) |
 //! | `tenure.once.last_success.timestamp` | `tenure_once_last_success_timestamp_seconds` | gauge | the Unix time at which a periodic job last succeeded, on any host |
+//! | `tenure.http.unattended` | `tenure_http_unattended` | gauge | the number of HTTP handlers that run although their clients have left |
 //! | `tenure.connections` | `tenure_connections` | gauge | the number of connections to the store that are up: 0 during an outage. An idle client of a database notices an outage at its next request or [health check](crate::Locks::health) |
 //! | `tenure.stalled` | `tenure_stalled_seconds_total` | counter | the seconds for which the runtime was [too busy or blocked](crate::Event::Stalled) to run the client |
 //!
@@ -35,7 +36,7 @@
 //! | `tenure.lock.outcome` | `acquire.duration` | `acquired`, `held` (the lock was taken, and the request did not wait), `timed_out`, `queue_full`, `cancelled`, `failed` |
 //! | `tenure.lock.outcome` | `hold.duration` | `released`, `abandoned`, `lost` |
 //! | `error.type` | `acquire.duration` with the outcome `failed` | `unavailable`, `denied`, `misconfigured`, `protocol`, `closed`, `other` |
-//! | `tenure.once.outcome` | `once.calls` | `ran`, `replayed`, `not_stored` (the work ran, and may run again), `failed`, `no_result` (the record has no result) |
+//! | `tenure.once.outcome` | `once.calls` | `ran`, `replayed`, `not_stored` (the work ran, and may run again), `failed`, `no_result` (the record has no result), `in_progress` (`IdempotencyLayer::in_transaction` has answered 409) |
 //! | `tenure.lock.loss.cause` | `losses` | `expired`, `max_hold`, `time_limit`, `replaced`, `gone`, `forced`, `closed`, `clock_went_back`, `other` |
 //!
 //! For a [transaction lock](crate::TransactionLockOptions), `tenure.store` ends in `_transaction`.

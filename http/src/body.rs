@@ -72,10 +72,10 @@ impl<B> ResponseBody<B> {
 
     /// Reads a body of at most `limit` bytes into memory. Returns its data, and a body that repeats
     /// it.
-    pub(crate) async fn read(body: B, limit: usize) -> Result<(Bytes, ResponseBody<B>), BoxError>
-    where
-        B: Body<Data = Bytes, Error: Into<BoxError>>,
-    {
+    pub(crate) async fn read(
+        body: impl Body<Data = Bytes, Error: Into<BoxError>>,
+        limit: usize,
+    ) -> Result<(Bytes, ResponseBody<B>), BoxError> {
         let collected = Limited::new(body, limit).collect().await?;
         let trailers = collected.trailers().cloned();
         let data = collected.to_bytes();

@@ -3,14 +3,24 @@
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use http::Response;
 
 use crate::body::ResponseBody;
-use crate::guard::OuterLocks;
 use crate::spawn::Spawner;
+
+/// What a layer knows of one request.
+pub(crate) trait Progress: Send + Sync {
+    /// Returns whether the request may have to continue without its client.
+    fn may_continue(&self) -> bool;
+
+    /// Called if the client has left. Spawns the rest of the request, or drops it.
+    fn adopt(&self, rest: Rest, spawner: Spawner);
+}
+
+/// The rest of a request, which drops its response.
+pub(crate) type Rest = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The future of [`LockService`](crate::LockService) and
 /// [`IdempotencyService`](crate::IdempotencyService).
@@ -20,12 +30,9 @@ use crate::spawn::Spawner;
 pub struct ResponseFuture<R: 'static, E: 'static> {
     /// `None` while it is polled, and so after it has completed or panicked.
     request: Option<RequestFuture<R, E>>,
-    /// Whether the handler has started under a lock.
-    started: Arc<AtomicBool>,
-    /// Set once that handler has had to wait.
+    progress: Arc<dyn Progress>,
+    /// Set once a request that may continue has had to wait.
     spawner: Option<Spawner>,
-    /// After the loss of one of these locks, the request has nothing left to do.
-    needs: OuterLocks,
 }
 
 type RequestFuture<R, E> =
@@ -34,14 +41,12 @@ type RequestFuture<R, E> =
 impl<R, E> ResponseFuture<R, E> {
     pub(crate) fn new(
         request: RequestFuture<R, E>,
-        started: Arc<AtomicBool>,
-        needs: OuterLocks,
+        progress: Arc<dyn Progress>,
     ) -> ResponseFuture<R, E> {
         ResponseFuture {
             request: Some(request),
-            started,
+            progress,
             spawner: None,
-            needs,
         }
     }
 }
@@ -54,7 +59,7 @@ impl<R, E> Future for ResponseFuture<R, E> {
         let response = request.as_mut().poll(cx);
         if response.is_pending() {
             self.request = Some(request);
-            if self.started.load(Ordering::Relaxed) {
+            if self.progress.may_continue() {
                 self.spawner.get_or_insert_with(Spawner::current);
             }
         }
@@ -65,10 +70,8 @@ impl<R, E> Future for ResponseFuture<R, E> {
 impl<R, E> Drop for ResponseFuture<R, E> {
     fn drop(&mut self) {
         if let (Some(request), Some(spawner)) = (self.request.take(), self.spawner.take()) {
-            // An outer layer that cancels its handler relies on the end of this one.
-            if self.needs.are_held() {
-                spawner.spawn(async move { drop(request.await) });
-            }
+            let rest = Box::pin(async move { drop(request.await) });
+            self.progress.adopt(rest, spawner);
         }
     }
 }

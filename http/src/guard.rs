@@ -48,6 +48,10 @@ impl OuterLocks {
         extensions.get().cloned().unwrap_or_default()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn are_held(&self) -> bool {
         let is_held = |lock: Arc<Lock>| !lock.remaining().is_zero();
         (self.0.iter()).all(|(lock, _)| lock.upgrade().is_some_and(is_held))
@@ -91,6 +95,10 @@ impl ResponseGuard {
 
     pub(crate) fn lock(&self) -> &Lock {
         &self.lock
+    }
+
+    pub(crate) fn downgrade(&self) -> Weak<Lock> {
+        Arc::downgrade(&self.lock)
     }
 
     /// Adds the lock to the [`OuterLocks`] of a request.

@@ -24,7 +24,9 @@ use tenure_client::Held;
 pub struct HeldLock(Held);
 
 impl HeldLock {
-    pub(crate) fn new(held: Held) -> HeldLock {
+    /// Wraps a lock, so that a unit test can call a handler:
+    /// `pay(HeldLock::new(lock.held())).await`.
+    pub fn new(held: Held) -> HeldLock {
         HeldLock(held)
     }
 }

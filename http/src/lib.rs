@@ -71,10 +71,17 @@
 //! cancels a streamed body. The same happens after an outer timeout, so only
 //! [`time_limit`](LockLayer::time_limit) limits a handler.
 //!
-//! The handler continues in a new task of the tokio runtime that has polled it, or with any other
-//! executor in a new thread. It panics there if it reads a `task_local!` of an outer layer. The
-//! graceful shutdown of a web server does not wait for it, but
-//! [`drain`](tenure_client::Locks::drain) does.
+//! The handler continues with its tracing span, in a new task of the tokio runtime that has polled
+//! it, or with any other executor in a new thread. It panics there if it reads a `task_local!` of an
+//! outer layer. The graceful shutdown of a web server does not wait for it, but
+//! [`drain`](tenure_client::Locks::drain) does. The metric `tenure_http_unattended` counts such
+//! handlers.
+//!
+//! **They cannot pile up for long.** A handler is cancelled if 100 older ones still run, and more
+//! than 100 that were left over 30 s after it. Those 30 s grow to twice the time of the slowest one
+//! that has finished in the last 10 minutes. Observers see a loss by `time_limit`, and the lock
+//! lasts for the rest of its lease. This rule does not apply if you set a `time_limit` or a
+//! `max_hold`, or to a handler that may run [at most once](IdempotencyLayer::for_payments).
 //!
 //! The lock does not cover the work of a WebSocket, because an upgrade releases it. It also does
 //! not cover tasks and threads that a handler has started: they continue when the handler is
@@ -89,6 +96,7 @@
 
 mod acquire;
 mod body;
+mod discard;
 #[cfg(any(feature = "axum", feature = "axum-07"))]
 mod extractors;
 mod future;
@@ -97,6 +105,7 @@ mod held;
 mod idempotency;
 mod layer;
 mod on_retry;
+mod pile;
 mod refusal;
 mod rejection;
 mod relay;
@@ -107,6 +116,7 @@ mod spawn;
 mod spelling;
 mod template;
 mod trail;
+mod unattended;
 
 pub use body::{RequestBody, ResponseBody};
 pub use future::ResponseFuture;

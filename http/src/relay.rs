@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_channel::mpsc;
-use futures_core::Stream;
+use futures_util::Stream;
 use http_body::{Body, Frame, SizeHint};
 
 /// The error of [`ResponseBody`].
@@ -55,7 +55,7 @@ impl Sender {
     }
 }
 
-async fn yield_now() {
+pub(crate) async fn yield_now() {
     let mut has_yielded = false;
     poll_fn(|cx| {
         if std::mem::replace(&mut has_yielded, true) {

@@ -3,23 +3,25 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use http::request::Parts;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body;
 use tower_service::Service;
 
 use crate::acquire::acquire;
 use crate::body::ResponseBody;
+use crate::discard::discard_known;
 use crate::future::ResponseFuture;
-use crate::guard::{HoldUntil, OuterLocks};
+use crate::guard::{HoldUntil, OuterLocks, ResponseGuard};
 use crate::held::HeldLock;
 use crate::rejection::Rejection;
 use crate::relay::BoxError;
 use crate::settings::LayerSettings;
 use crate::trail::{Trail, refuse};
+use crate::unattended::UnderLock;
 
 /// The service that a [`LockLayer`](crate::LockLayer) wraps around another service.
 #[derive(Clone, Debug)]
@@ -55,45 +57,43 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let inner = self.inner.clone();
         let settings = Arc::clone(&self.settings);
-        let started = Arc::new(AtomicBool::new(false));
-        let has_started = Arc::clone(&started);
-        let needs = OuterLocks::of(request.extensions());
+        let progress = UnderLock::new(OuterLocks::of(request.extensions()));
+        let shared = Arc::clone(&progress);
         let trail = Trail::enter(request.extensions());
         let response = Box::pin(async move {
             let trail = trail.as_ref();
-            let response = respond(inner, &settings, request, trail, &started).await;
+            let response = respond(inner, &settings, request, trail, &progress).await;
             response.unwrap_or_else(|rejection| {
                 Ok(refuse(&settings.refusals, trail, &rejection).map(ResponseBody::full))
             })
         });
-        ResponseFuture::new(response, has_started, needs)
+        ResponseFuture::new(response, shared)
     }
 }
 
-/// Acquires the lock and runs the inner service. `started` is set when the inner service starts.
+/// Acquires the lock and runs the inner service.
 async fn respond<S, B, R>(
     inner: S,
     settings: &LayerSettings,
     request: Request<B>,
     trail: Option<&Trail>,
-    started: &AtomicBool,
+    progress: &UnderLock,
 ) -> Result<Result<Response<ResponseBody<R>>, S::Error>, Rejection>
 where
     S: Service<Request<B>, Response = Response<R>>,
+    B: 'static,
     R: Body,
 {
     let refusals = &settings.refusals;
     let (mut parts, body) = request.into_parts();
-    let names = settings.name.resolve(&mut parts);
-    let names = names.map_err(|error| Rejection::no_name(refusals, error))?;
-
-    // If an outer layer holds the same lock, the request would wait for itself.
     let mut outer = OuterLocks::keep(&parts.extensions);
-    let is_outer = |name: &String| outer.iter().any(|outer| outer.has_name(name));
-    if is_outer(&names.canonical) || names.aliases.iter().any(is_outer) {
-        return Err(Rejection::nested(refusals));
-    }
-    let mut guard = acquire(settings, names).await?;
+    let mut guard = match lock(settings, &mut parts, &outer).await {
+        Ok(guard) => guard,
+        Err(rejection) => {
+            discard_known(&parts, body);
+            return Err(rejection);
+        }
+    };
 
     // The handler and inner layers find the lock in the extensions.
     parts.extensions.insert(HeldLock::new(guard.lock().held()));
@@ -102,7 +102,7 @@ where
         trail.start(&mut parts.extensions);
     }
     let method = parts.method.clone();
-    started.store(true, Ordering::Relaxed);
+    progress.start(&guard, settings.lock.pile());
 
     // The handler is dropped at the end of this block, before the lock.
     let result = {
@@ -129,6 +129,24 @@ where
         };
         response.map(|body| ResponseBody::new(body, guard))
     }))
+}
+
+/// Acquires the lock that a request names.
+async fn lock(
+    settings: &LayerSettings,
+    parts: &mut Parts,
+    outer: &[ResponseGuard],
+) -> Result<ResponseGuard, Rejection> {
+    let refusals = &settings.refusals;
+    let names = settings.name.resolve(parts);
+    let names = names.map_err(|error| Rejection::no_name(refusals, error))?;
+
+    // If an outer layer holds the same lock, the request would wait for itself.
+    let is_outer = |name: &String| outer.iter().any(|outer| outer.has_name(name));
+    if is_outer(&names.canonical) || names.aliases.iter().any(is_outer) {
+        return Err(Rejection::nested(refusals));
+    }
+    acquire(settings, names).await
 }
 
 pub(crate) async fn call<S: Service<T>, T>(

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use tenure_core::config::Wait;
@@ -10,7 +9,8 @@ use tenure_core::error::{ConnectionFault, Failure, StoreFault};
 use tenure_core::internal::unescaped_text;
 use tenure_core::leases::Holder;
 
-use crate::observers::observer::{Event, LockDetails, ObservedLock, Observer, call_each};
+use crate::observers::observer::{Event, Observer};
+use crate::observers::reporter::Reporter;
 use crate::types::error::Error;
 
 /// The options of a transaction lock. Pass them to `transaction::lock_with` of your database.
@@ -62,7 +62,7 @@ impl TransactionLockOptions {
         self
     }
 
-    /// Adds an observer. It sees a [store](ObservedLock::store) such as `postgres_transaction`.
+    /// Adds an observer. It sees a [store](crate::ObservedLock::store) such as `postgres_transaction`.
     /// Every error of the driver reaches it as [`Error::Unavailable`].
     pub fn observe(mut self, observer: impl Observer + 'static) -> TransactionLockOptions {
         self.observers.push(Arc::new(observer));
@@ -138,27 +138,6 @@ impl Drop for HoldTimer {
     }
 }
 
-/// A lock and its observers.
-struct Reporter {
-    name: Box<[u8]>,
-    details: LockDetails,
-    observers: Vec<Arc<dyn Observer>>,
-}
-
-impl Reporter {
-    fn lock(&self) -> ObservedLock<'_> {
-        ObservedLock {
-            name: &self.name,
-            details: &self.details,
-            fence: None,
-        }
-    }
-
-    fn report(&self, event: &Event<'_>) {
-        call_each(&self.observers, |observer| observer.event(event));
-    }
-}
-
 /// One request for a lock on the caller's connection. The store waits for `next_wait_ms`, and
 /// passes the result to `handle`, until that returns the outcome.
 pub struct TransactionRequest {
@@ -172,20 +151,10 @@ pub struct TransactionRequest {
 impl TransactionRequest {
     /// Reports the start of a request.
     pub fn start(store: &'static str, name: &[u8], options: &TransactionLockOptions) -> Self {
-        let mut details = LockDetails {
-            store,
-            metric_name: options.metric_name,
-            contexts: Vec::new(),
-            limits: None,
-            has_time_limit: AtomicBool::new(false),
-        };
-        details.report_start(name, &options.observers);
+        let mut reporter = Reporter::new(store, name, options.metric_name, &options.observers);
+        reporter.report_start();
         TransactionRequest {
-            reporter: Arc::new(Reporter {
-                name: name.into(),
-                details,
-                observers: options.observers.clone(),
-            }),
+            reporter: Arc::new(reporter),
             limit: match options.wait {
                 Wait::Now => Duration::ZERO,
                 Wait::For(limit) => limit,

@@ -151,6 +151,7 @@ impl<'a> ObservedLock<'a> {
     /// The kind of store: `redis` (also for Valkey), `sqlite`, `postgres`, `mysql` (also for
     /// MariaDB), `sqlserver`, `oracle`, `etcd`, `kubernetes` or `memory`.
     /// For a [transaction lock](crate::TransactionLockOptions), it ends in `_transaction`.
+    /// For `IdempotencyLayer::in_transaction`, it is `transaction`.
     pub fn store(&self) -> &'static str {
         self.details.store
     }
@@ -369,7 +370,8 @@ pub enum Event<'a> {
         /// record has no result.
         origin: Option<Origin>,
         /// Why the record is not stored yet, if the origin is [`Origin::RanNotStored`].
-        /// [`Error::NoResult`] if the record has no result.
+        /// [`Error::NoResult`] if the record has no result. [`Error::Taken`] if a request under
+        /// `IdempotencyLayer::in_transaction` has found its first attempt still running.
         error: Option<&'a Error>,
         /// When a periodic job last succeeded on any host, if this call knows it.
         last_success: Option<SystemTime>,
@@ -409,6 +411,14 @@ pub enum Event<'a> {
         /// The text of the error.
         error: &'a str,
     },
+    /// A handler of `tenure-http` continues after its client has left, or such a handler has ended.
+    #[non_exhaustive]
+    Unattended {
+        /// The lock. It has no [context](ObservedLock::context).
+        lock: ObservedLock<'a>,
+        /// 1 if the client has left, and -1 if the handler has ended.
+        change: i8,
+    },
 }
 
 impl<'a> Event<'a> {
@@ -437,6 +447,7 @@ impl<'a> Event<'a> {
             | Event::CutOff { lock }
             | Event::ResultDropped { lock, .. }
             | Event::WorkFailed { lock, .. }
+            | Event::Unattended { lock, .. }
             | Event::Abandoned { lock, .. } => Some(*lock),
         }
     }

@@ -54,6 +54,7 @@ pub(crate) enum LockChange {
     CutOff,
     ResultDropped(Error),
     WorkFailed(Box<str>),
+    Unattended(i8),
     Once(Option<Origin>, Box<(Option<Error>, Option<SystemTime>)>),
 }
 
@@ -207,6 +208,7 @@ impl LockChange {
             LockChange::CutOff => Event::CutOff { lock },
             LockChange::ResultDropped(ref error) => Event::ResultDropped { lock, error },
             LockChange::WorkFailed(ref error) => Event::WorkFailed { lock, error },
+            LockChange::Unattended(change) => Event::Unattended { lock, change },
             LockChange::Once(origin, ref details) => Event::Once {
                 lock,
                 origin,

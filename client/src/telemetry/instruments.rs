@@ -6,6 +6,7 @@ use tenure_core::lease::Cause;
 
 use super::request_end;
 use crate::observers::observer::{Event, ObservedLock};
+use crate::types::error::Error;
 use crate::types::outcome::Origin;
 
 /// Records values in the counters, gauges and histograms of a metrics library.
@@ -27,6 +28,7 @@ pub(super) enum Metric {
     StalledTime,
     OnceCalls,
     LastSuccess,
+    UnattendedHandlers,
 }
 
 impl Metric {
@@ -42,6 +44,9 @@ impl Metric {
             Metric::StalledTime => "How long a busy or blocked runtime has not run the client",
             Metric::OnceCalls => "Calls of once that ran their work or got a stored result",
             Metric::LastSuccess => "When a periodic job last succeeded, as Unix time",
+            Metric::UnattendedHandlers => {
+                "HTTP handlers that run now, although their clients have left"
+            }
         }
     }
 }
@@ -112,11 +117,13 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
                 Some(Origin::Ran) => "ran",
                 Some(Origin::Stored) => "replayed",
                 Some(Origin::RanNotStored) => "not_stored",
+                None if matches!(error, Some(Error::Taken { .. })) => "in_progress",
                 None if error.is_some() => "no_result",
                 None => "failed",
             };
             write(Metric::OnceCalls, 1.0, &[(ONCE_OUTCOME, Some(outcome))]);
         }
+        &Event::Unattended { change, .. } => write(Metric::UnattendedHandlers, change.into(), &[]),
         Event::Abandoned { held, .. } => record_hold_end("abandoned", held),
         Event::Lost { lost, held, .. } => {
             record_hold_end("lost", held);

@@ -55,9 +55,10 @@ impl Instruments for Metrics {
             Metric::AcquireDuration | Metric::HoldDuration => {
                 histogram!(name, labels).record(value)
             }
-            Metric::PendingRequests | Metric::HeldLocks | Metric::Connections => {
-                gauge!(name, labels).increment(value)
-            }
+            Metric::PendingRequests
+            | Metric::HeldLocks
+            | Metric::Connections
+            | Metric::UnattendedHandlers => gauge!(name, labels).increment(value),
             Metric::LastSuccess => gauge!(name, labels).set(value),
             Metric::OnceCalls | Metric::Losses | Metric::LateRenewals | Metric::StalledTime => {
                 counter!(name, labels).increment(1)
@@ -75,6 +76,7 @@ fn describe_all() {
         Metric::HeldLocks,
         Metric::Connections,
         Metric::LastSuccess,
+        Metric::UnattendedHandlers,
     ] {
         describe_gauge!(name(metric), metric.help());
     }
@@ -100,5 +102,6 @@ fn name(metric: Metric) -> &'static str {
         Metric::StalledTime => "tenure_stalled_seconds_total",
         Metric::OnceCalls => "tenure_once_calls_total",
         Metric::LastSuccess => "tenure_once_last_success_timestamp_seconds",
+        Metric::UnattendedHandlers => "tenure_http_unattended",
     }
 }

@@ -31,6 +31,7 @@ pub struct OpenTelemetry {
     pending_requests: UpDownCounter<i64>,
     held_locks: UpDownCounter<i64>,
     connections: UpDownCounter<i64>,
+    unattended_handlers: UpDownCounter<i64>,
     once_calls: Counter<u64>,
     last_success: Gauge<f64>,
     losses: Counter<u64>,
@@ -78,6 +79,11 @@ impl OpenTelemetry {
                 "{connection}",
                 Metric::Connections.help(),
             ),
+            unattended_handlers: gauge(
+                "tenure.http.unattended",
+                "{handler}",
+                Metric::UnattendedHandlers.help(),
+            ),
             once_calls: counter("tenure.once.calls", "{call}", Metric::OnceCalls.help()),
             last_success: meter
                 .f64_gauge("tenure.once.last_success.timestamp")
@@ -120,6 +126,7 @@ impl Instruments for OpenTelemetry {
             Metric::PendingRequests => self.pending_requests.add(value as i64, &labels),
             Metric::HeldLocks => self.held_locks.add(value as i64, &labels),
             Metric::Connections => self.connections.add(value as i64, &labels),
+            Metric::UnattendedHandlers => self.unattended_handlers.add(value as i64, &labels),
             Metric::OnceCalls => self.once_calls.add(1, &labels),
             Metric::LastSuccess => self.last_success.record(value, &labels),
             Metric::StalledTime => self.stalled_time.add(1, &labels),

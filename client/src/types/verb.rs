@@ -174,7 +174,7 @@ impl LockOptions {
                 min_hold fence_above waiter_lease max_waiters limit replicas metric_name;
             flags: never_renews rotates_token is_fenced is_fair is_shared is_on_disk
                 continues_in_drain is_at_most_once steps_down_in_drain skips_late_writes
-                reports_wait;
+                reports_wait looks_again;
         }
     }
 

@@ -1,8 +1,10 @@
 //! Runs work once.
 
+pub(crate) mod attempt;
 mod eviction;
 mod methods;
 pub(crate) mod plan;
+pub(crate) mod request_key;
 pub(crate) mod spawned;
 #[cfg(feature = "system")]
 pub(crate) mod tenant;

@@ -30,6 +30,19 @@ impl EndedWait {
             taken_at: slot.last_seen.as_ref().and_then(|it| it.taken_at),
         })
     }
+
+    /// Like [`of`](EndedWait::of), for a single attempt that was refused. Returns `None` if the
+    /// holder is a request of the same table.
+    pub fn of_refused_attempt(table: &LeaseTable, id: LeaseId) -> Option<EndedWait> {
+        let slot = table.slots.get(id.index())?;
+        let first = table.first_in_queue(&slot.key);
+        (!first.is_some_and(|first| table.is_held(first))).then(|| EndedWait {
+            timing: *slot.lease.timing(),
+            options: *slot.options(),
+            end: Tick::ZERO,
+            taken_at: None,
+        })
+    }
 }
 
 impl LeaseTable {

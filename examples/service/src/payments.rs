@@ -8,13 +8,14 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use sqlx::PgPool;
-use tenure::postgres::transaction::sqlx::{delete_expired, once};
+use tenure::postgres::transaction::sqlx::{commit_once, delete_expired};
 use tenure_http::{IdempotencyKey, IdempotencyLayer};
 
 pub(crate) fn routes(database: &PgPool) -> Router {
     // Every retry reaches the handler. The database knows whether it has paid.
     let day = Duration::from_hours(24);
-    let layer = IdempotencyLayer::in_transaction(day, |request| customer(&request.headers));
+    let layer = IdempotencyLayer::in_transaction(day, |request| customer(&request.headers))
+        .observe(tenure::telemetry::Metrics);
     Router::new()
         .route("/payments/{cents}", post(respond).route_layer(layer))
         .with_state(database.clone())
@@ -56,20 +57,11 @@ async fn pay(
     customer: String,
     cents: i64,
 ) -> Result<String> {
-    let mut transaction = database.begin().await?;
-    let paid = once(
-        &mut transaction,
-        key.name(),
-        key.keep(),
-        async |transaction| {
-            let insert = "INSERT INTO payments (customer, cents) VALUES ($1, $2) RETURNING id";
-            let insert = sqlx::query_scalar(insert).bind(customer).bind(cents);
-            let id: i64 = insert.fetch_one(&mut **transaction).await?;
-            anyhow::Ok(key.bind(format!("payment {id}: {cents} cents\n")))
-        },
-    )
-    .await?;
-    transaction.commit().await?;
-    // If the receipt belongs to another request, this fails, and the layer answers 422.
-    Ok(key.check(paid)?)
+    commit_once(database, key, async |transaction| {
+        let insert = "INSERT INTO payments (customer, cents) VALUES ($1, $2) RETURNING id";
+        let insert = sqlx::query_scalar(insert).bind(customer).bind(cents);
+        let id: i64 = insert.fetch_one(&mut **transaction).await?;
+        Ok(format!("payment {id}: {cents} cents\n"))
+    })
+    .await
 }

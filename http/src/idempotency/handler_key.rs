@@ -6,9 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tenure_client::once::{Once, Origin, Value};
+use http::Request;
+use tenure_client::Error;
+use tenure_client::internal::{Attempt, RequestKey, invalid_input, keep_for_attempt};
+use tenure_client::once::{Keep, Once, Origin, Value};
 
-use super::fingerprint::Fingerprint;
+use super::fingerprint::{Fingerprint, NormalizeFn};
+use super::key;
 
 /// The start of a stored [`Fingerprinted`]. The fingerprint and the bytes of the value follow.
 const VERSION: &[u8] = b"tf1:";
@@ -22,7 +26,19 @@ const VERSION: &[u8] = b"tf1:";
 /// # Exactly once
 ///
 /// Under [`in_transaction`](crate::IdempotencyLayer::in_transaction), pass the key to
-/// `transaction::once`:
+/// `commit_once`, which exists for sqlx, `tokio-postgres` and `mysql_async`:
+///
+/// ```ignore
+/// let receipt = transaction::sqlx::commit_once(&pool, &key, async |transaction| {
+///     insert_payment(transaction).await
+/// })
+/// .await?;
+/// ```
+///
+/// A retry runs the handler again, but not the work. It gets the first result, and another request
+/// with this key gets 422. Build the response only from that result.
+///
+/// With another driver, or to select a tenant or an isolation level first, write the steps yourself:
 ///
 /// ```ignore
 /// let mut transaction = pool.begin().await?;
@@ -34,9 +50,6 @@ const VERSION: &[u8] = b"tf1:";
 /// transaction.commit().await?;
 /// let receipt = key.check(paid)?;
 /// ```
-///
-/// A retry runs the handler again, but not the work. It gets the first result, and another request
-/// with this key gets 422. Build the response only from that result.
 #[derive(Clone, Debug)]
 pub struct IdempotencyKey(pub(super) Arc<KeyState>);
 
@@ -44,6 +57,8 @@ pub struct IdempotencyKey(pub(super) Arc<KeyState>);
 pub(super) struct KeyState {
     name: String,
     keep: Duration,
+    /// Only under `in_transaction`.
+    attempt: Option<Arc<Attempt>>,
     pub(super) fingerprint: Fingerprint,
     /// The handler has called `check`.
     pub(super) is_checked: AtomicBool,
@@ -54,16 +69,42 @@ pub(super) struct KeyState {
 }
 
 impl IdempotencyKey {
-    pub(super) fn new(name: &str, fingerprint: Fingerprint, keep: Duration) -> IdempotencyKey {
+    pub(super) fn new(
+        name: &str,
+        fingerprint: Fingerprint,
+        keep: Duration,
+        attempt: Option<Arc<Attempt>>,
+    ) -> IdempotencyKey {
         IdempotencyKey(Arc::new(KeyState {
             // The record of the layer may be in the same table as that of the handler.
             name: format!("{name}:work"),
             keep,
+            attempt,
             fingerprint,
             is_checked: AtomicBool::new(false),
             is_reused: AtomicBool::new(false),
             is_replay: AtomicBool::new(false),
         }))
+    }
+
+    /// Creates a key for the unit test of a handler. Equal values of `key` stand for one header of
+    /// one caller, which is remembered for a day. With another `body`, it is another request.
+    ///
+    /// ```
+    /// use tenure_http::IdempotencyKey;
+    ///
+    /// let [first, retry, other] = ["5", "5", "6"].map(|body| IdempotencyKey::for_test("k", body));
+    /// assert_eq!(first.name(), other.name());
+    /// assert_eq!(first.fingerprint(), retry.fingerprint());
+    /// assert_ne!(first.fingerprint(), other.fingerprint());
+    /// ```
+    pub fn for_test(key: &str, body: impl AsRef<[u8]>) -> IdempotencyKey {
+        let (head, ()) = Request::new(()).into_parts();
+        let as_sent: NormalizeFn = Arc::new(|_, _| None);
+        let fingerprint = Fingerprint::new(&head, body.as_ref(), &as_sent);
+        // No request has an empty scope, so no real key has this name.
+        let name = key::name(key.as_bytes(), "");
+        IdempotencyKey::new(&name, fingerprint, Duration::from_hours(24), None)
     }
 
     /// Returns `idempotency:HASH:work`, which has 81 characters. Unlike the header, it differs
@@ -77,9 +118,10 @@ impl IdempotencyKey {
         &self.0.fingerprint.normal
     }
 
-    /// Returns how long the key is to be remembered.
-    pub fn keep(&self) -> Duration {
-        self.0.keep
+    /// Returns how long the key is to be remembered. Pass it to `once`, which also learns from it
+    /// how long to [wait](crate::IdempotencyLayer::in_transaction) for a running request.
+    pub fn keep(&self) -> Keep {
+        keep_for_attempt(self.0.keep, self.0.attempt.clone())
     }
 
     /// Adds the fingerprint of this request to a result, so that `once` stores both.
@@ -105,6 +147,22 @@ impl IdempotencyKey {
         let is_replay = result.origin == Origin::Stored;
         self.0.is_replay.store(is_replay, Ordering::Relaxed);
         Ok(result.value.value)
+    }
+}
+
+impl RequestKey for IdempotencyKey {
+    type Bound<T: Value> = Fingerprinted<T>;
+
+    fn record(&self) -> (&str, Keep) {
+        (self.name(), self.keep())
+    }
+
+    fn bind<T: Value>(&self, value: T) -> Fingerprinted<T> {
+        self.bind(value)
+    }
+
+    fn check<T: Value>(&self, result: Once<Fingerprinted<T>>) -> Result<T, Error> {
+        self.check(result).map_err(invalid_input)
     }
 }
 

@@ -13,12 +13,20 @@ pub(super) fn parse(headers: &HeaderMap) -> Option<Vec<u8>> {
     let key = match value {
         [b'"', quoted @ .., b'"'] => unescape(quoted)?,
         [b'"', ..] => return None,
-        // A proxy joins two headers with a comma and a space.
-        bare if bare.contains(&b' ') => return None,
+        // A proxy joins two headers with a comma, and perhaps a space.
+        bare if bare.contains(&b' ') || is_repeated(bare) => return None,
         bare => bare.to_vec(),
     };
     let is_printable = key.iter().all(|byte| matches!(byte, b' '..=b'~'));
     (is_printable && (1..=255).contains(&key.len()) && values.next().is_none()).then_some(key)
+}
+
+/// Returns whether a value consists of copies of one key, with commas between them. That key can
+/// have commas too.
+fn is_repeated(value: &[u8]) -> bool {
+    let mut commas = (0..value.len().min(256)).filter(|at| value[*at] == b',');
+    // A value that repeats after each `at + 1` bytes is equal to itself, shifted by that much.
+    commas.any(|at| (value.len() + 1).is_multiple_of(at + 1) && value.starts_with(&value[at + 1..]))
 }
 
 /// Reads the inside of a string of RFC 9651.

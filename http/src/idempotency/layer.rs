@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, Response};
-use tenure_client::{LockOptions, Locks};
+use tenure_client::{LockOptions, Locks, Observer};
 use tower_layer::Layer;
 
 use super::in_transaction::InTransaction;
@@ -58,7 +58,7 @@ use crate::rejection::Rejection;
 /// The header follows the
 /// [IETF draft](https://datatracker.ietf.org/doc/draft-ietf-httpapi-idempotency-key-header/). A key
 /// has 1 to 255 printable ASCII characters. `"a1"` and `a1` are the same key, and only the quoted
-/// form can contain spaces. The key is required, unless you make it
+/// form can contain spaces or repeat itself with commas, as in `a1,a1`. The key is required, unless you make it
 /// [`optional`](IdempotencyLayer::optional). Requests with a safe method (`GET`, `HEAD`, `OPTIONS`,
 /// `TRACE`) always go straight to the handler, and their key is ignored.
 ///
@@ -236,16 +236,28 @@ impl IdempotencyLayer {
 
 impl IdempotencyLayer<InTransaction> {
     /// Creates a layer for a handler whose effect is a write to PostgreSQL, MySQL or MariaDB. The
-    /// handler passes its [`IdempotencyKey`] to `transaction::once`, so the record commits with the
-    /// effect: exactly once, in one write transaction.
+    /// handler passes its [`IdempotencyKey`](crate::IdempotencyKey) to `commit_once`, so the record
+    /// commits with the effect: exactly once, in one write transaction.
     ///
     /// The layer takes no lock and stores nothing. Each retry runs the handler, which must build
-    /// its response only from the result of `once`. A retry of a running request waits for its
-    /// transaction, with a connection of your pool. If the client leaves, the handler is cancelled
-    /// like any other.
+    /// its response only from the result of the work.
     ///
-    /// A status below 400 without a call of [`IdempotencyKey::check`] is replaced with 500, because
-    /// nothing would protect that handler. If it had no effect, add [`OnRetry::RunAgain`].
+    /// A status below 400 without a call of `commit_once` or
+    /// [`check`](crate::IdempotencyKey::check) is replaced with 500, because nothing would protect
+    /// that handler. If it had no effect, add [`OnRetry::RunAgain`](crate::OnRetry::RunAgain).
+    ///
+    /// # Slow requests
+    ///
+    /// Two kinds of request keep a connection of your pool while no client gains from it. So they
+    /// share five places, which `max_waiting` sets:
+    ///
+    /// | request | with a place | without one |
+    /// |---|---|---|
+    /// | a retry of a running request | waits for 2 s, and then gets 409 | waits for 50 ms |
+    /// | work whose client has left, or that an outer timeout has dropped | continues for 30 s | is rolled back |
+    ///
+    /// The work continues [in another task](crate#when-the-client-leaves). On a route that also has
+    /// a [`LockLayer`](crate::LockLayer), that layer's limits apply to it instead.
     ///
     /// # Panics
     /// If `keep` is zero.
@@ -256,8 +268,30 @@ impl IdempotencyLayer<InTransaction> {
     ) -> IdempotencyLayer<InTransaction> {
         IdempotencyLayer {
             keys: KeySettings::new(keep, Arc::new(scope)),
-            kind: InTransaction,
+            kind: InTransaction::new(),
         }
+    }
+
+    /// Sets how long a retry with a place waits for the result of a running request. Default: 2 s.
+    pub fn wait(mut self, wait: Duration) -> IdempotencyLayer<InTransaction> {
+        self.kind.wait = wait;
+        self
+    }
+
+    /// Sets the number of places for retries that wait, and for work whose client has left. Each
+    /// keeps a connection, so the places of all layers together must be fewer than the connections
+    /// of your pool. Clones of a layer share their places. Default: 5.
+    pub fn max_waiting(mut self, count: usize) -> IdempotencyLayer<InTransaction> {
+        self.kind.room.size = count;
+        self
+    }
+
+    /// Adds an observer, such as `telemetry::Metrics`. This layer has no client, so it has none by
+    /// default. It reports [`Event::Once`](tenure_client::Event::Once) and
+    /// [`Event::Unattended`](tenure_client::Event::Unattended), with the store `transaction`.
+    pub fn observe(mut self, observer: impl Observer + 'static) -> IdempotencyLayer<InTransaction> {
+        self.kind.observers.push(Arc::new(observer));
+        self
     }
 }
 
@@ -325,7 +359,7 @@ impl<S> Layer<S> for IdempotencyLayer<InTransaction> {
         IdempotencyService {
             inner,
             keys: Arc::new(self.keys.clone()),
-            keeper: Keeper::Handler,
+            keeper: Keeper::Handler(Arc::new(self.kind.clone())),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! A request whose record is kept by the layer: it runs under the lock of its key, or is replayed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +23,7 @@ use crate::rejection::{Rejection, RejectionReason};
 use crate::relay::BoxError;
 use crate::service::call;
 use crate::settings::LockSettings;
+use crate::unattended::UnderLock;
 
 /// The kind of [`IdempotencyLayer`](crate::IdempotencyLayer) that runs each request under the lock
 /// of its key, and stores its response.
@@ -50,7 +50,7 @@ impl Leased {
         keys: &Arc<KeySettings>,
         inner: S,
         keyed: KeyedRequest<B>,
-        started: &AtomicBool,
+        progress: &UnderLock,
     ) -> Result<Result<Response<ResponseBody<R>>, S::Error>, Rejection>
     where
         S: Service<Request<RequestBody<B>>, Response = Response<R>>,
@@ -79,14 +79,15 @@ impl Leased {
             }
         };
 
-        // This request runs the handler. From here on, it continues even if its client leaves.
-        started.store(true, Ordering::Relaxed);
         let extensions = request.extensions_mut();
         trail.start(extensions);
         // The handler may need the fence of an outer `LockLayer`.
         extensions.get_or_insert(HeldLock::new(lock.held()));
         let guard = ResponseGuard::new(lock, HoldUntil::Body);
         guard.announce(extensions);
+        // A handler that cannot run again is never cancelled early, because it may still finish.
+        let may_repeat = !self.storage.never_repeats && !self.lock.is_at_most_once();
+        progress.start(&guard, self.lock.pile().filter(|_| may_repeat));
 
         let run = Run {
             keys: Arc::clone(keys),
@@ -102,7 +103,7 @@ impl Leased {
     }
 
     async fn claim(&self, name: &str, keep: Duration) -> Result<(Plan, Claim), Error> {
-        let (mut request, may_wait) = self.lock.request(name);
+        let (mut request, may_wait) = self.lock.request(name, false);
         if self.storage.never_repeats {
             request = request.at_most_once();
         }

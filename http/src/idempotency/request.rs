@@ -1,6 +1,7 @@
 //! Reads the key and the fingerprint of a request.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,11 +11,13 @@ use http::header::CONTENT_LENGTH;
 use http::request::Parts;
 use http_body::Body;
 use http_body_util::LengthLimitError;
+use tenure_client::internal::Attempt;
 
 use super::fingerprint::{Fingerprint, NormalizeFn};
 use super::handler_key::IdempotencyKey;
 use super::key;
 use crate::body::RequestBody;
+use crate::discard::discard;
 use crate::refusal::Refusals;
 use crate::rejection::{Rejection, RejectionReason};
 use crate::relay::BoxError;
@@ -72,18 +75,22 @@ impl KeySettings {
         &self,
         request: Request<B>,
         trail: Option<Trail>,
+        attempt: Option<Arc<Attempt>>,
     ) -> Result<KeyedRequest<B>, Rejection>
     where
-        B: Body<Data = Bytes, Error: Into<BoxError>>,
+        B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
         let (mut parts, body) = request.into_parts();
-        let name = self.name(&parts).map_err(|reason| self.reject(reason))?;
+        let mut unread = Box::pin(body);
+        let read = match self.name(&parts) {
+            Ok(name) => (self.read_body(&parts, unread.as_mut()).await).map(|body| (name, body)),
+            Err(reason) => Err(self.reject(reason)),
+        };
+        let (name, (data, body)) = read.inspect_err(|_| discard(&parts, unread))?;
 
         // The fingerprint tells a retry from another request with the same key. It covers the body.
-        let (data, body) = self.read_body(&parts, body).await?;
         let fingerprint = Fingerprint::new(&parts, &data, &self.normalize);
-
-        let key = IdempotencyKey::new(&name, fingerprint, self.keep);
+        let key = IdempotencyKey::new(&name, fingerprint, self.keep, attempt);
         parts.extensions.insert(key.clone());
         Ok(KeyedRequest {
             name,
@@ -106,7 +113,7 @@ impl KeySettings {
     async fn read_body<B>(
         &self,
         parts: &Parts,
-        body: B,
+        body: Pin<&mut B>,
     ) -> Result<(Bytes, RequestBody<B>), Rejection>
     where
         B: Body<Data = Bytes, Error: Into<BoxError>>,

@@ -1,25 +1,25 @@
 //! [`IdempotencyService`], which passes each request with a key to the keeper of its record.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{Extensions, HeaderMap, HeaderValue, Request, Response};
 use http_body::Body;
 use tower_service::Service;
 
-use super::in_transaction;
+use super::in_transaction::{self, InTransaction, Running};
 use super::leased::Leased;
 use super::request::KeySettings;
 use crate::body::{RequestBody, ResponseBody};
-use crate::future::ResponseFuture;
+use crate::future::{Progress, ResponseFuture};
 use crate::guard::OuterLocks;
 use crate::rejection::Rejection;
 use crate::relay::BoxError;
 use crate::service::call;
 use crate::trail::{Trail, refuse};
+use crate::unattended::UnderLock;
 
 /// The service that an [`IdempotencyLayer`](crate::IdempotencyLayer) wraps around another service.
 #[derive(Clone, Debug)]
@@ -33,7 +33,29 @@ pub struct IdempotencyService<S> {
 #[derive(Clone, Debug)]
 pub(super) enum Keeper {
     Layer(Arc<Leased>),
-    Handler,
+    Handler(Arc<InTransaction>),
+}
+
+/// A keeper, and what it knows of one request.
+enum Started {
+    Layer(Arc<Leased>, Arc<UnderLock>),
+    Handler(Arc<InTransaction>, Arc<Running>),
+}
+
+impl Keeper {
+    fn start(&self, request: &Extensions) -> (Started, Arc<dyn Progress>) {
+        match self {
+            Keeper::Layer(layer) => {
+                // Even after the loss of an outer lock, the request has to store how it has ended.
+                let progress = UnderLock::new(OuterLocks::default());
+                (Started::Layer(layer.clone(), progress.clone()), progress)
+            }
+            Keeper::Handler(layer) => {
+                let progress = layer.start(&OuterLocks::of(request));
+                (Started::Handler(layer.clone(), progress.clone()), progress)
+            }
+        }
+    }
 }
 
 impl<S, B, R> Service<Request<B>> for IdempotencyService<S>
@@ -56,9 +78,8 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let inner = self.inner.clone();
-        let (keys, keeper) = (Arc::clone(&self.keys), self.keeper.clone());
-        let started = Arc::new(AtomicBool::new(false));
-        let has_started = Arc::clone(&started);
+        let keys = Arc::clone(&self.keys);
+        let (started, progress) = self.keeper.start(request.extensions());
         let response = Box::pin(async move {
             if keys.exempts(&request) {
                 let response = call(inner, request.map(|body| RequestBody::new(body, None)));
@@ -70,10 +91,16 @@ where
                 if is_grpc {
                     return Err(Rejection::misconfigured(&keys.refusals, NO_GRPC));
                 }
-                let keyed = keys.read(request, trail.clone()).await?;
-                match &keeper {
-                    Keeper::Layer(leased) => leased.respond(&keys, inner, keyed, &started).await,
-                    Keeper::Handler => in_transaction::respond(&keys, inner, keyed).await,
+                match &started {
+                    Started::Layer(layer, progress) => {
+                        let keyed = keys.read(request, trail.clone(), None).await?;
+                        layer.respond(&keys, inner, keyed, progress).await
+                    }
+                    Started::Handler(layer, running) => {
+                        let attempt = Some(Arc::clone(&running.attempt));
+                        let keyed = keys.read(request, trail.clone(), attempt).await?;
+                        in_transaction::respond(&keys, layer, running, inner, keyed).await
+                    }
                 }
             };
             response.await.unwrap_or_else(|rejection| {
@@ -87,8 +114,7 @@ where
                 Ok(response.map(ResponseBody::full))
             })
         });
-        // Even after the loss of an outer lock, the request has to store how it has ended.
-        ResponseFuture::new(response, has_started, OuterLocks::default())
+        ResponseFuture::new(response, progress)
     }
 }
 

@@ -211,7 +211,8 @@ async fn key_is_required_and_may_be_quoted() {
     let with = |keys: &[&str]| see(&app, pay_with("idempotency-key", keys));
     let long = "k".repeat(256);
     for key in [
-        "", "\"\"", "\"", "\"k", "\"k\"k\"", "\"k\\\"", "\"\\k\"", "k, k", "k\tk", "ä", &long,
+        "", "\"\"", "\"", "\"k", "\"k\"k\"", "\"k\\\"", "\"\\k\"", "k, k", "k,k", "k,k,k",
+        "a,b,a,b", "k\tk", "ä", &long,
     ] {
         assert_eq!(with(&[key]).await, "400 Idempotency.InvalidKey", "{key}");
     }
@@ -225,6 +226,8 @@ async fn key_is_required_and_may_be_quoted() {
         "200 run 2 again"
     );
     assert_eq!(with(&["\"a b\""]).await, "200 run 3");
+    assert_eq!(with(&["a,ab"]).await, "200 run 4");
+    assert_eq!(with(&["a,b,a"]).await, "200 run 5");
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,3 +9,5 @@ mod names;
 mod options;
 mod resets;
 mod responses;
+mod unattended;
+mod uploads;

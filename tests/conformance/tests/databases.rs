@@ -10,6 +10,11 @@ mod dropped_verbs;
 mod load;
 #[path = "databases/lost_replies.rs"]
 mod lost_replies;
+#[path = "databases/next_request.rs"]
+mod next_request;
+#[cfg(feature = "sqlx")]
+#[path = "databases/payments.rs"]
+mod payments;
 #[path = "databases/result_batches.rs"]
 mod result_batches;
 #[path = "databases/results.rs"]

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenure_core::config::Wait;
 use tenure_core::error::Failure;
 use tenure_core::internal::EndedWait;
-use tenure_core::leases::{ErrorReport, EventKind, LeaseId, LeaseRequest};
+use tenure_core::leases::{EventKind, LeaseId, LeaseRequest};
 use tenure_core::time::Tick;
 
 use super::ClientState;
@@ -22,10 +22,11 @@ use crate::types::patience::{GRACE, PAUSE, outlasts};
 /// A waiter between two requests.
 pub(crate) struct InterruptedWait {
     pub(super) lock_state: Arc<LockState>,
-    request: EndedWait,
-    error: ErrorReport,
-    due_at: Tick,
-    gives_up_at: Tick,
+    pub(super) request: EndedWait,
+    /// What the caller is told if there is no further request.
+    pub(super) end: EventKind,
+    pub(super) due_at: Tick,
+    pub(super) gives_up_at: Tick,
 }
 
 impl<M: Backend, R: Runtime> ClientState<M, R> {
@@ -81,15 +82,19 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
         lock_state.set_outlasted(outlasted);
 
         // The driver makes the next request after a pause.
-        self.keep_wait(InterruptedWait {
+        self.interrupt(InterruptedWait {
             lock_state: Arc::clone(lock_state),
             request,
-            error,
+            end: EventKind::Failed(error),
             due_at: now + PAUSE,
             gives_up_at: request.end.min(taken_at + GRACE),
         });
-        self.wake_driver_by(now + PAUSE);
         None
+    }
+
+    pub(super) fn interrupt(&mut self, wait: InterruptedWait) {
+        self.wake_driver_by(wait.due_at);
+        self.keep_wait(wait);
     }
 
     fn keep_wait(&mut self, wait: InterruptedWait) {
@@ -152,7 +157,9 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     pub(super) fn close_waits(&mut self, now: Tick, ends: impl Fn(&LockState) -> bool) {
         for mut wait in std::mem::take(&mut self.interrupted_waits) {
             if ends(&wait.lock_state) {
-                wait.error.failure = Failure::Closed;
+                if let EventKind::Failed(error) = &mut wait.end {
+                    error.failure = Failure::Closed;
+                }
                 self.fail_wait(now, wait);
             } else {
                 self.keep_wait(wait);
@@ -161,7 +168,7 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     }
 
     fn fail_wait(&mut self, now: Tick, wait: InterruptedWait) {
-        let kind = EventKind::Failed(wait.error);
+        let kind = wait.end;
         let (began_at, _) = wait.lock_state.handle_event(&kind, now, &mut self.wakers);
         self.report(
             &wait.lock_state,

@@ -2,11 +2,12 @@
 //! uses the default prefix and label.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::UNIX_EPOCH;
 
 use tenure_core::store::Bytes;
 
+use super::attempt::Attempt;
 use super::tenant::Tenant;
 use super::transaction_options::TransactionOnceOptions;
 use crate::MAX_NAME_LENGTH;
@@ -25,6 +26,8 @@ pub struct InTransaction {
     /// A name for the savepoint before the work. No other running call has it, because the work
     /// may call `once` too.
     pub savepoint: String,
+    /// The HTTP request that limits the wait for another transaction. Other callers have no limit.
+    pub attempt: Option<Arc<Attempt>>,
     _number: CallNumber,
     terms: Terms,
     tenant_name: Option<String>,
@@ -48,6 +51,7 @@ impl InTransaction {
             savepoint: format!("tenure_once_{}", number.0),
             _number: number,
             terms: Terms::new(&options.keep, unix_ms())?,
+            attempt: options.keep.attempt,
             tenant_name: options.tenant,
         })
     }
@@ -67,6 +71,11 @@ impl InTransaction {
             self.tenant_name.as_deref(),
             record.label().unwrap_or_default(),
         )
+    }
+
+    /// Call this before the work.
+    pub fn begin_work(&self) {
+        self.attempt.iter().for_each(|it| it.begin_work());
     }
 
     /// Returns the record of a success, and for how many microseconds to keep it.

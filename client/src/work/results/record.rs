@@ -160,7 +160,7 @@ impl Terms {
     /// Returns the terms of a call that is made at this Unix time in milliseconds.
     #[cfg_attr(not(feature = "calendar"), expect(unused_variables))]
     pub(crate) fn new(keep: &Keep, now_ms: u64) -> Result<Terms, Error> {
-        match &keep.0 {
+        match &keep.kind {
             KeepKind::For(time) if time.is_zero() => Err(Error::invalid_input(
                 "the time to keep a result must not be zero",
             )),

@@ -14,7 +14,7 @@ use crate::types::error::{Error, Reason};
 
 pub(crate) async fn read_bytes(handle: &Arc<Handle>, name: &[u8]) -> Result<Option<Bytes>, Error> {
     Ok(match QueryFuture::result(handle, name, None).await? {
-        Answer::StoredResult(Some(bytes)) if handle.client.may_evict => {
+        Answer::StoredResult(Some(bytes)) if handle.client.is_redis => {
             (!is_overdue_period(&bytes, handle.ops()?.unix_ms())).then_some(bytes)
         }
         Answer::StoredResult(bytes) => bytes,

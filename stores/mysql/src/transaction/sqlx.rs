@@ -18,6 +18,7 @@ use ::sqlx::mysql::{MySqlConnection, MySqlDatabaseError, MySqlRow};
 use ::sqlx::{
     AssertSqlSafe, Connection as _, Error, Executor, MySql, MySqlPool, Row as _, Transaction,
 };
+use tenure_client::internal::RequestKey;
 use tenure_client::once::{Once, Value};
 use tenure_client::{
     HoldTimer, TransactionLockError, TransactionLockOptions, TransactionOnceOptions,
@@ -93,9 +94,20 @@ impl<'c> Statements for ReadCommitted<'c> {
 /// # Cancellation
 /// If the future is dropped, a task finishes the begin, and rolls back.
 pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'static>, Error> {
+    let begun = begin(pool, true).await?;
+    Ok(ReadCommitted(any::ReadCommitted::new(begun)))
+}
+
+/// Begins a transaction, in a future that may be dropped.
+async fn begin(
+    pool: &MySqlPool,
+    is_read_committed: bool,
+) -> Result<Transaction<'static, MySql>, Error> {
     let mut connection = pool.acquire().await?;
     let begin = Box::pin(async move {
-        set_read_committed(&mut connection).await?;
+        if is_read_committed {
+            set_read_committed(&mut connection).await?;
+        }
         Transaction::begin(connection, None).await
     });
     // sqlx rolls back only after it has read the reply to `begin`. Before that, the pool would get
@@ -104,7 +116,7 @@ pub async fn begin_read_committed(pool: &MySqlPool) -> Result<ReadCommitted<'sta
     let mut begin = DropGuard::new(begin, |begin| drop(::sqlx::__rt::spawn(begin)));
     let begun = begin.as_mut().await;
     drop(DropGuard::dismiss(begin));
-    Ok(ReadCommitted(any::ReadCommitted::new(begun?)))
+    begun
 }
 
 /// Like [`begin_read_committed`], on a connection of your own.
@@ -190,6 +202,25 @@ pub fn once<
     work: impl AsyncFnOnce(&mut K::Transaction<'_>) -> Result<T, E>,
 ) -> impl Future<Output = Result<Once<T>, E>> {
     given::once::<T, E, K>(transaction.as_given(), name, keep, work)
+}
+
+/// Runs `work` in a new transaction and commits it, exactly once for each key: see
+/// [`commit_once`](super::commit_once).
+///
+/// # Errors
+/// See [`commit_once`](super::commit_once).
+pub async fn commit_once<T: Value, E: From<tenure_client::Error> + From<Error>>(
+    pool: &MySqlPool,
+    key: &impl RequestKey,
+    work: impl AsyncFnOnce(&mut Transaction<'_, MySql>) -> Result<T, E>,
+) -> Result<T, E> {
+    let (name, keep) = key.record();
+    let mut transaction = begin(pool, false).await?;
+    let work =
+        async |open: &mut Transaction<'_, MySql>| work(open).await.map(|value| key.bind(value));
+    let result = once(&mut transaction, name, keep, work).await?;
+    transaction.commit().await?;
+    Ok(key.check(result)?)
 }
 
 /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).

@@ -1,34 +1,90 @@
 //! The statements of [`once`](crate::transaction::once) in a transaction of the user. The row of
 //! the result is also its lock.
+//!
+//! An HTTP request first takes an advisory lock, its *gate*. Unlike a new row, that can be tried
+//! without a wait, an error or a changed `lock_timeout`. `commit_once` takes only the gate, and so
+//! writes its row once. If a caller without the gate has stored a record meanwhile, that write fails.
 
 use tenure_client::internal::{InTransaction, Tenant};
+use tenure_client::once::Value;
 
 use crate::decode::hex;
 use crate::message::bytes;
+use crate::session::lock_id;
 use crate::table::write_time;
 
 /// The existing schemas of the path, without the temporary one, whose name differs between
 /// sessions. A name with a comma is in quotes.
 const PATH: &str = "btrim(array_remove(current_schemas(false), pg_my_temp_schema()::regnamespace::text::name)::text, '{}')";
 
-/// Locks the row. A missing row is inserted as an expired one.
+/// Whether this transaction has the gate. The setting ends with the transaction, as the gate does.
+const HAS_GATE: &str = "current_setting('tenure.has_gate') = 'true'";
+
+/// Returns the id of the gate, as an expression.
+pub(crate) fn gate_id(call: &InTransaction) -> String {
+    format!("'{}'::int8", lock_id([b"once\0", &call.key[..]].concat()))
+}
+
+/// Returns a condition that tries the gate. The record must be read by a later statement, whose
+/// snapshot has the commit of the last holder.
+fn try_gate(call: &InTransaction) -> String {
+    let id = gate_id(call);
+    format!("set_config('tenure.has_gate', pg_try_advisory_xact_lock({id})::text, true) = 'true'")
+}
+
+/// Locks the row. A missing row is inserted as an expired one. An HTTP request does neither unless
+/// it gets the gate.
 pub(crate) fn claim_sql(call: &InTransaction) -> String {
-    let savepoint = &call.savepoint;
     let key = literal(&call.key);
+    let row = match call.attempt {
+        Some(_) => format!("select {key}, '', 0 where {}", try_gate(call)),
+        None => format!("values ({key}, '', 0)"),
+    };
     format!(
-        "savepoint {savepoint};
-        insert into tenure_results (key, value, until_us) values ({key}, '', 0) on conflict (key) do update set until_us = 0 where false"
+        "insert into tenure_results (key, value, until_us) {row} on conflict (key) do update set until_us = 0 where false"
     )
 }
 
-/// Selects the tenant, and the record unless it has expired.
-pub(crate) fn record_sql(call: &InTransaction) -> String {
+/// Selects the tenant, and the record unless it has expired. If `is_gated`, it selects nothing
+/// while the work runs in another transaction.
+pub(crate) fn record_sql(call: &InTransaction, is_gated: bool) -> String {
     let key = literal(&call.key);
     let now = write_time!();
+    let is_known = if is_gated { HAS_GATE } else { "true" };
     format!(
-        "select concat_ws(':', encode(convert_to({PATH}, 'UTF8'), 'hex'),
-          (select encode(value, 'hex') from tenure_results where key = {key} and until_us > {now}))"
+        "select concat_ws(':', encode(convert_to({PATH}, 'UTF8'), 'hex'), encode(value, 'hex'))
+          from (select) one left join tenure_results on key = {key} and until_us > {now}
+          where value is not null or {is_known}"
     )
+}
+
+/// Tries the gate alone, and continues as [`record_sql`].
+pub(crate) fn look_sql(call: &InTransaction) -> String {
+    let (gate, record) = (try_gate(call), record_sql(call, true));
+    format!("select where ({gate}) is null; {record}")
+}
+
+/// Writes the record after [`look_sql`]. Plain SQL cannot raise an error, so a cast of its text
+/// fails if the work has ended the transaction or left the path, or if a record has appeared.
+pub(crate) fn insert_sql(call: &InTransaction, path: &Tenant, value: &impl Value) -> String {
+    let (record, keep_us) = call.success(path, value);
+    let (key, record, has_path) = (literal(&call.key), literal(&record), has_path(path));
+    let now = write_time!();
+    format!(
+        "insert into tenure_results as stored (key, value, until_us) values ({key}, {record}, {now} + {keep_us} + (case
+          when not {HAS_GATE} then 'Tenure: the work of commit_once has ended its transaction'
+          when not {has_path} then 'Tenure: the work of commit_once has changed its search path, and is undone. To select a tenant, use once'
+          else '0' end)::int8)
+        on conflict (key) do update set value = excluded.value, until_us = excluded.until_us + (case
+          when stored.until_us > excluded.until_us - {keep_us} then 'Tenure: another caller has done this work meanwhile, so it is undone. Retry to get the result'
+          else '0' end)::int8"
+    )
+}
+
+/// Returns a condition that holds if the search path begins with `path`.
+fn has_path(path: &Tenant) -> String {
+    let path = literal(&[&path.0[..], b","].concat());
+    format!("starts_with({PATH} || ',', convert_from({path}, 'UTF8'))")
 }
 
 /// Reads the value of [`record_sql`].
@@ -53,11 +109,11 @@ pub(crate) fn store_sql(
     let savepoint = &call.savepoint;
     let key = literal(&call.key);
     let record = literal(record);
-    let path = literal(&[&path.0[..], b","].concat());
+    let has_path = has_path(path);
     let now = write_time!();
     format!(
         "savepoint {savepoint}_path;
-        select (case when starts_with({PATH} || ',', convert_from({path}, 'UTF8')) then '0'
+        select (case when {has_path} then '0'
           else 'Tenure: the work of once has changed its search path' end)::int8;
         release savepoint {savepoint}_path;
         insert into tenure_results (key, value, until_us) values ({key}, {record}, {now} + {keep_us})

@@ -32,7 +32,7 @@
 
 use std::fmt::Display;
 
-use tenure_client::internal::{InTransaction, Tenant, TransactionRequest, locked_or_taken};
+use tenure_client::internal::{InTransaction, Record, Tenant, TransactionRequest, locked_or_taken};
 use tenure_client::once::{Once, Value};
 use tenure_client::{
     HoldTimer, TransactionLockError, TransactionLockOptions, TransactionOnceOptions,
@@ -40,7 +40,7 @@ use tenure_client::{
 
 use super::refusals::checked;
 use crate::results::in_transaction::{
-    claim_sql, leave_check_sql, path_sql, record_sql, relevant_schemas_sql, roll_back_sql,
+    claim_sql, gate_id, leave_check_sql, path_sql, record_sql, relevant_schemas_sql, roll_back_sql,
     store_sql, tenant_and_record, undo_sql,
 };
 use crate::session::lock_id;
@@ -147,7 +147,7 @@ async fn lock_within<S: Statements>(
 }
 
 /// Returns a statement that waits for a lock. Its timeout does not abort the transaction.
-fn wait_sql(id: &str, wait_ms: u32) -> String {
+pub(super) fn wait_sql(id: &str, wait_ms: u32) -> String {
     format!(
         "do $$ declare own_timeout text := current_setting('lock_timeout'); begin
         perform set_config('lock_timeout', '{wait_ms}', true);
@@ -171,19 +171,15 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
     work: impl AsyncFnOnce(&mut S) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
     let call = InTransaction::new(name.as_ref(), keep.into())?;
-    let digits = select_after(transaction, &claim_sql(&call), &record_sql(&call)).await?;
-    let (tenant, record) = tenant_and_record(&digits.unwrap_or_default());
+    let digits = claim::<S, E>(transaction, &call).await?;
+    let (tenant, record) = tenant_and_record(&digits);
     if let Some(record) = call.done(record) {
         // Other callers need not wait for this transaction.
         transaction.execute(&undo_sql(&call)).await?;
-        if let Some(other) = call.other_path(&tenant, &record)?
-            && !is_same_tenant(transaction, &tenant, &other).await?
-        {
-            return Err(tenant.refuse(&other).into());
-        }
-        return Ok(record.replay()?);
+        return replay(transaction, &call, &tenant, &record).await;
     }
 
+    call.begin_work();
     match work(transaction).await {
         Ok(value) => {
             let (record, keep_us) = call.success(&tenant, &value);
@@ -204,6 +200,46 @@ pub async fn once<S: Statements, T: Value, E: From<tenure_client::Error> + From<
             Err(error)
         }
     }
+}
+
+/// Locks the name, and returns the value of [`record_sql`].
+async fn claim<S: Statements, E: From<tenure_client::Error> + From<S::Error>>(
+    transaction: &mut S,
+    call: &InTransaction,
+) -> Result<String, E> {
+    let (claim, record) = (claim_sql(call), record_sql(call, call.attempt.is_some()));
+    let first = format!("savepoint {}; {claim}", call.savepoint);
+    let found = select_after(transaction, &first, &record).await?;
+    let (None, Some(attempt)) = (&found, &call.attempt) else {
+        return Ok(found.unwrap_or_default());
+    };
+
+    let wait = attempt.wait();
+    let again = format!("{}; {claim}", wait_sql(&gate_id(call), wait.limit_ms));
+    if let Some(found) = select_after(transaction, &again, &record).await? {
+        return Ok(found);
+    }
+    transaction.execute(&undo_sql(call)).await?;
+    Err(attempt.give_up().into())
+}
+
+/// Returns the result in a record, unless that is another tenant's.
+pub(super) async fn replay<
+    S: Statements,
+    T: Value,
+    E: From<tenure_client::Error> + From<S::Error>,
+>(
+    transaction: &mut S,
+    call: &InTransaction,
+    tenant: &Tenant,
+    record: &Record,
+) -> Result<Once<T>, E> {
+    if let Some(other) = call.other_path(tenant, record)?
+        && !is_same_tenant(transaction, tenant, &other).await?
+    {
+        return Err(tenant.refuse(&other).into());
+    }
+    Ok(record.replay()?)
 }
 
 /// Why the record of a success was not written.

@@ -15,13 +15,15 @@ use ::sqlx::{
     AssertSqlSafe, Error, Executor as _, PgPool, Postgres, Row as _, Transaction, query,
     query_scalar,
 };
-use tenure_client::internal::locked_or_taken;
+use tenure_client::internal::{InTransaction, RequestKey, locked_or_taken};
 use tenure_client::once::{Once, Value};
 use tenure_client::{
     HoldTimer, TransactionLockError, TransactionLockOptions, TransactionOnceOptions,
 };
 
+use super::one_call::{Found, look};
 use super::{LOCK, TRY_LOCK, any};
+use crate::results::in_transaction::insert_sql;
 use crate::session::lock_id;
 use crate::sweep;
 
@@ -92,6 +94,37 @@ pub async fn once<T: Value, E: From<tenure_client::Error> + From<Error>>(
     work: impl AsyncFnOnce(&mut Transaction<'_, Postgres>) -> Result<T, E>,
 ) -> Result<Once<T>, E> {
     any::once(transaction, name, keep, work).await
+}
+
+/// Runs `work` in a new transaction and commits it, exactly once for each key: see
+/// [`commit_once`](super::commit_once). This adds three round trips to those of the work.
+///
+/// # Errors
+/// See [`commit_once`](super::commit_once).
+pub async fn commit_once<T: Value, E: From<tenure_client::Error> + From<Error>>(
+    pool: &PgPool,
+    key: &impl RequestKey,
+    work: impl AsyncFnOnce(&mut Transaction<'_, Postgres>) -> Result<T, E>,
+) -> Result<T, E> {
+    let (name, keep) = key.record();
+    let call = InTransaction::new(name.as_bytes(), keep.into())?;
+    // sqlx has to know of the transaction, or a nested one would commit it. Its `begin_with` drops
+    // rows, so the look is a message of its own.
+    let mut transaction = pool.begin().await?;
+    let result = match look::<_, _, E>(&mut transaction, "", &call).await? {
+        Found::Done(stored) => stored,
+        Found::Free(tenant) => {
+            let value = key.bind(work(&mut transaction).await?);
+            // sqlx must end a transaction itself, so it gets an empty one.
+            let commit = format!("{}; commit and chain", insert_sql(&call, &tenant, &value));
+            any::Statements::execute(&mut transaction, &commit).await?;
+            InTransaction::ran(value)
+        }
+    };
+    // A drop would count as a rollback in the server's statistics. The pool spawns its own tasks
+    // with this hidden function, which finds the user's runtime.
+    drop(::sqlx::__rt::spawn(transaction.commit()));
+    Ok(key.check(result)?)
 }
 
 /// Deletes the expired records of [`once`]: see [`delete_expired`](super::delete_expired).

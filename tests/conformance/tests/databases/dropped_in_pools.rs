@@ -3,6 +3,7 @@
 
 use mysql_async::prelude::Queryable as _;
 use tenure_client::TransactionLockOptions;
+use tenure_http::IdempotencyKey;
 use tenure_support::Failure;
 use tenure_support::dropping::{Moment, sweep};
 use tokio::sync::Notify;
@@ -13,7 +14,7 @@ use super::*;
 
 const KEEP: Duration = Duration::from_hours(1);
 
-/// The call that a handler makes. All but the last two begin and commit a transaction around it.
+/// The call that a handler makes. Most begin and commit a transaction around it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Call {
     Lock,
@@ -23,6 +24,7 @@ enum Call {
     Rollback,
     Once,
     FailingOnce,
+    CommitOnce,
     /// These four exist only on PostgreSQL.
     LockById,
     TryLockById,
@@ -33,13 +35,14 @@ enum Call {
     DeleteExpired,
 }
 
-const EVERYWHERE: [Call; 7] = [
+const EVERYWHERE: [Call; 8] = [
     Call::Lock,
     Call::TryLock,
     Call::LockWith,
     Call::Rollback,
     Call::Once,
     Call::FailingOnce,
+    Call::CommitOnce,
     Call::DeleteExpired,
 ];
 const ON_POSTGRES: [Call; 4] = [
@@ -104,6 +107,23 @@ macro_rules! in_transaction {
     }};
 }
 
+/// Returns the result of `commit_once`, if that is the call. `$insert` writes the effect to `$open`.
+macro_rules! return_if_one_call {
+    ($calls:path, $pool:expr, $call:ident, $name:ident, $work:ident, |$open:ident| $insert:expr) => {
+        if $call == Call::CommitOnce {
+            use $calls as calls;
+
+            let key = IdempotencyKey::for_test($name, "");
+            let committed = calls::commit_once($pool, &key, async |$open| {
+                $insert.await?;
+                $work.await;
+                Ok(())
+            });
+            return committed.await.map(|()| true);
+        }
+    };
+}
+
 /// The pool whose handlers are dropped, and one of another process.
 struct Pools<P> {
     ours: P,
@@ -143,7 +163,7 @@ impl<P: Pool> Pools<P> {
             .handle(call, name, async {})
             .await?
             .ok_or("the lock is taken")?;
-        let effects = usize::from(call == Call::Once);
+        let effects = usize::from(matches!(call, Call::Once | Call::CommitOnce));
         Ok((self.count("effects", name) == effects).ok_or("the work has not run exactly once")?)
     }
 
@@ -214,6 +234,14 @@ impl Pool for TokioPostgres {
         }
 
         let mut client = self.0.lock().await;
+        return_if_one_call!(
+            tenure_postgres::transaction,
+            &mut client,
+            call,
+            name,
+            work,
+            |open| open.batch_execute(&insert("effects", name))
+        );
         if call == Call::DeleteExpired {
             return Ok(delete_expired(&client).await.map(|_| true)?);
         }
@@ -257,6 +285,9 @@ impl Pool for mysql_async::Pool {
             Ok(open.query_drop(sql).await?)
         }
 
+        return_if_one_call!(tenure_mysql::transaction, self, call, name, work, |open| {
+            open.query_drop(insert("effects", name))
+        });
         let mut conn = self.get_conn().await?;
         if call == Call::DeleteExpired {
             return Ok(delete_expired(&mut conn).await.map(|_| true)?);
@@ -317,6 +348,14 @@ mod with_sqlx {
             if call == Call::DeleteExpired {
                 return Ok(delete_expired(self).await.map(|_| true)?);
             }
+            return_if_one_call!(
+                tenure_postgres::transaction::sqlx,
+                self,
+                call,
+                name,
+                work,
+                |open| run(open, insert("effects", name))
+            );
             let id = tenure_postgres::lock_id(name);
             let mut open = self.begin().await?;
             in_transaction!(
@@ -360,6 +399,8 @@ mod with_sqlx {
             if call == Call::DeleteExpired {
                 return Ok(mysql::delete_expired(self).await.map(|_| true)?);
             }
+            return_if_one_call!(mysql, self, call, name, work, |open| open
+                .execute(AssertSqlSafe(insert("effects", name))));
             if call == Call::NamedLock {
                 let mut connection = self.acquire().await?;
                 lock_with(&mut connection, name, &patient()).await?;
