@@ -8,6 +8,8 @@ use http::Extensions;
 use tenure_client::internal::{WorkPoller, finish_work};
 use tenure_client::{Error, Lock, WaitLost};
 
+use crate::shared_lock::SharedLock;
+
 /// When the lock of a request is released.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -27,7 +29,7 @@ pub(crate) struct ResponseGuard {
     lost: WaitLost,
     /// `None` until the work begins.
     poller: Option<WorkPoller>,
-    lock: Arc<Lock>,
+    lock: Arc<SharedLock>,
     /// The locks of the other spellings of its name.
     aliases: Vec<ResponseGuard>,
     pub(crate) until: HoldUntil,
@@ -36,12 +38,12 @@ pub(crate) struct ResponseGuard {
 /// The locks that outer layers hold for a request. It is an extension of the request, and does not
 /// keep them taken.
 #[derive(Clone, Default)]
-pub(crate) struct OuterLocks(Vec<(Weak<Lock>, HoldUntil)>);
+pub(crate) struct OuterLocks(Vec<(Weak<SharedLock>, HoldUntil)>);
 
 /// Keeps the locks of a response without a body, until the server drops its head. It is an
 /// extension of the response.
 #[derive(Clone, Default)]
-struct KeptLocks(Vec<Arc<Lock>>);
+struct KeptLocks(Vec<Arc<SharedLock>>);
 
 impl OuterLocks {
     pub(crate) fn of(extensions: &Extensions) -> OuterLocks {
@@ -53,7 +55,7 @@ impl OuterLocks {
     }
 
     pub(crate) fn are_held(&self) -> bool {
-        let is_held = |lock: Arc<Lock>| !lock.remaining().is_zero();
+        let is_held = |lock: Arc<SharedLock>| !lock.remaining().is_zero();
         (self.0.iter()).all(|(lock, _)| lock.upgrade().is_some_and(is_held))
     }
 
@@ -62,14 +64,17 @@ impl OuterLocks {
         let locks = extensions.get::<OuterLocks>().into_iter();
         let locks = locks.flat_map(|locks| &locks.0);
         locks
-            .filter_map(|(lock, until)| Some(ResponseGuard::new(lock.upgrade()?, *until)))
+            .filter_map(|(lock, until)| Some(ResponseGuard::sharing(lock.upgrade()?, *until)))
             .collect()
     }
 }
 
 impl ResponseGuard {
-    pub(crate) fn new(lock: impl Into<Arc<Lock>>, until: HoldUntil) -> ResponseGuard {
-        let lock = lock.into();
+    pub(crate) fn new(lock: Lock, until: HoldUntil) -> ResponseGuard {
+        ResponseGuard::sharing(Arc::new(SharedLock::new(lock)), until)
+    }
+
+    fn sharing(lock: Arc<SharedLock>, until: HoldUntil) -> ResponseGuard {
         ResponseGuard {
             lost: lock.lost(),
             poller: None,
@@ -85,7 +90,7 @@ impl ResponseGuard {
         self
     }
 
-    fn locks(&self) -> impl Iterator<Item = &Arc<Lock>> {
+    fn locks(&self) -> impl Iterator<Item = &Arc<SharedLock>> {
         self.aliases.iter().chain([self]).map(|guard| &guard.lock)
     }
 
@@ -93,11 +98,11 @@ impl ResponseGuard {
         self.lock.name() == name.as_bytes()
     }
 
-    pub(crate) fn lock(&self) -> &Lock {
+    pub(crate) fn lock(&self) -> &SharedLock {
         &self.lock
     }
 
-    pub(crate) fn downgrade(&self) -> Weak<Lock> {
+    pub(crate) fn downgrade(&self) -> Weak<SharedLock> {
         Arc::downgrade(&self.lock)
     }
 
@@ -116,7 +121,7 @@ impl ResponseGuard {
     /// Releases the lock, unless another guard keeps it. Waits at most 1 s, because a thread or an
     /// unwritten result can postpone the release.
     pub(crate) async fn release(self) {
-        if let Some(lock) = Arc::into_inner(self.lock) {
+        if let Some(lock) = Arc::into_inner(self.lock).and_then(SharedLock::into_releasable) {
             // An error means that the lock is already gone.
             let _ = finish_work(lock, ()).await;
         }

@@ -79,7 +79,7 @@
 //!
 //! **They cannot pile up for long.** A handler is cancelled if 100 older ones still run, and more
 //! than 100 that were left over 30 s after it. Those 30 s grow to twice the time of the slowest one
-//! that has finished in the last 10 minutes. Observers see a loss by `time_limit`, and the lock
+//! that has finished in the last 10 minutes. Routes that share a layer count together. Observers see a loss by `time_limit`, and the lock
 //! lasts for the rest of its lease. This rule does not apply if you set a `time_limit` or a
 //! `max_hold`, or to a handler that may run [at most once](IdempotencyLayer::for_payments).
 //!
@@ -112,6 +112,7 @@ mod relay;
 mod router;
 mod service;
 mod settings;
+mod shared_lock;
 mod spawn;
 mod spelling;
 mod template;

@@ -24,7 +24,7 @@ pub(crate) struct Entry(Duration, u64);
 pub(crate) struct Pile<T> {
     running: BTreeMap<Entry, T>,
     count: u64,
-    /// How long the slowest handler has taken lately, and when it finished.
+    /// How long the slowest handler has taken lately, and when a similar one last finished.
     slowest: (Duration, Duration),
 }
 
@@ -42,13 +42,14 @@ impl<T> Pile<T> {
         (entry, overdue.and_then(|it| self.running.remove(&it)))
     }
 
-    /// Removes a handler that has ended. Returns `false` if it was cancelled by [`add`](Pile::add).
-    pub(crate) fn remove(&mut self, now: Duration, entry: Entry, has_finished: bool) -> bool {
-        let took = now.saturating_sub(entry.0);
-        if has_finished && took > self.slowest(now) {
-            self.slowest = (took, now);
+    /// Removes a handler that has ended.
+    pub(crate) fn remove(&mut self, now: Duration, entry: Entry, has_finished: bool) {
+        let (took, slowest) = (now.saturating_sub(entry.0), self.slowest(now));
+        // One that is nearly as slow shows that the time still matters.
+        if has_finished && 2 * took > slowest {
+            self.slowest = (took.max(slowest), now);
         }
-        self.running.remove(&entry).is_some()
+        self.running.remove(&entry);
     }
 
     fn slowest(&self, now: Duration) -> Duration {
@@ -58,5 +59,29 @@ impl<T> Pile<T> {
         } else {
             Duration::ZERO
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    #[test]
+    fn steady_slow_handlers_are_cancelled_only_until_the_first_has_finished() {
+        let (step, work) = (Duration::from_millis(50), Duration::from_mins(1));
+        let (mut pile, mut running) = (Pile::default(), VecDeque::<Entry>::new());
+        let mut last_cancelled = None;
+        for now in (0..25 * 60 * 20).map(|count| count * step) {
+            while let Some(entry) = running.pop_front_if(|it| it.0 + work <= now) {
+                let is_running = pile.running.contains_key(&entry);
+                pile.remove(now, entry, is_running);
+            }
+            let (entry, cancelled) = pile.add(now, ());
+            running.push_back(entry);
+            last_cancelled = cancelled.map(|()| now).or(last_cancelled);
+        }
+        assert_eq!(last_cancelled, Some(work - step));
     }
 }

@@ -102,7 +102,7 @@ where
         trail.start(&mut parts.extensions);
     }
     let method = parts.method.clone();
-    progress.start(&guard, settings.lock.pile());
+    progress.start(&guard, &outer, settings.lock.pile());
 
     // The handler is dropped at the end of this block, before the lock.
     let result = {

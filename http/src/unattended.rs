@@ -3,22 +3,23 @@
 use std::mem::DropGuard;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
-use tenure_client::internal::{cancel_work, report_unattended, time_of};
-use tenure_client::{Error, Lock};
+use tenure_client::Error;
+use tenure_client::internal::{report_unattended, time_of};
 
 use crate::future::{Progress, Rest};
 use crate::guard::{OuterLocks, ResponseGuard};
 use crate::pile::{Entry, Pile};
+use crate::shared_lock::SharedLock;
 use crate::spawn::Spawner;
 
 /// The pile of a layer, which its clones share. axum can create a service for each connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SharedPile(Arc<Mutex<Pile<Weak<Lock>>>>);
+pub(crate) struct SharedPile(Arc<Mutex<Pile<Weak<SharedLock>>>>);
 
 /// A request that runs its handler under a lock.
 pub(crate) struct UnderLock {
     /// Set when the handler starts. Without a pile, only the limit of the lock ends the handler.
-    started: OnceLock<(Weak<Lock>, Option<SharedPile>)>,
+    started: OnceLock<(Weak<SharedLock>, Option<SharedPile>)>,
     /// After the loss of one of these locks, the request has nothing left to do.
     needs: OuterLocks,
 }
@@ -30,7 +31,16 @@ impl UnderLock {
     }
 
     /// From here on, the request continues even if its client leaves.
-    pub(crate) fn start(&self, guard: &ResponseGuard, pile: Option<SharedPile>) {
+    pub(crate) fn start(
+        &self,
+        guard: &ResponseGuard,
+        outer: &[ResponseGuard],
+        pile: Option<SharedPile>,
+    ) {
+        // The loss of an outer lock would cancel the handler too.
+        if pile.is_none() {
+            outer.iter().for_each(|outer| outer.lock().spare());
+        }
         self.started.get_or_init(|| (guard.downgrade(), pile));
     }
 }
@@ -61,29 +71,23 @@ impl Progress for UnderLock {
 }
 
 /// Called when a handler has ended, also by a panic.
-fn end((lock, entry): (Arc<Lock>, Option<(Entry, SharedPile)>)) {
+fn end((lock, entry): (Arc<SharedLock>, Option<(Entry, SharedPile)>)) {
     report_unattended(&lock, -1);
     let Some((entry, pile)) = entry else { return };
     let has_finished = !matches!(lock.check(), Err(Error::Lost(_)));
-    let was_left_alone = pile.lock().remove(time_of(&lock), entry, has_finished);
-    if !was_left_alone && !has_finished {
-        // Its query may go on. As after a crash, the lock lasts for the rest of its lease.
-        if let Some(lock) = Arc::into_inner(lock) {
-            lock.abandon();
-        }
-    }
+    pile.lock().remove(time_of(&lock), entry, has_finished);
 }
 
 impl SharedPile {
-    fn add(&self, lock: &Arc<Lock>) -> Entry {
+    fn add(&self, lock: &Arc<SharedLock>) -> Entry {
         let (entry, overdue) = self.lock().add(time_of(lock), Arc::downgrade(lock));
         if let Some(overdue) = overdue.as_ref().and_then(Weak::upgrade) {
-            cancel_work(&overdue);
+            overdue.cancel();
         }
         entry
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pile<Weak<Lock>>> {
+    fn lock(&self) -> MutexGuard<'_, Pile<Weak<SharedLock>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

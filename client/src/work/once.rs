@@ -1,6 +1,5 @@
 //! Runs work once.
 
-pub(crate) mod attempt;
 mod eviction;
 mod methods;
 pub(crate) mod plan;

@@ -1,5 +1,6 @@
 //! The record beside a lock: its format, and how it is read and written.
 
+pub(crate) mod attempt;
 pub(crate) mod keep;
 pub(crate) mod late;
 pub(crate) mod record;

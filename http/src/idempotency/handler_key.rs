@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use http::Request;
 use tenure_client::Error;
-use tenure_client::internal::{Attempt, RequestKey, invalid_input, keep_for_attempt};
+use tenure_client::internal::{Attempt, Places, RequestKey, invalid_input, keep_for_attempt};
 use tenure_client::once::{Keep, Once, Origin, Value};
 
 use super::fingerprint::{Fingerprint, NormalizeFn};
@@ -88,7 +88,8 @@ impl IdempotencyKey {
     }
 
     /// Creates a key for the unit test of a handler. Equal values of `key` stand for one header of
-    /// one caller, which is remembered for a day. With another `body`, it is another request.
+    /// one caller, which is remembered for a day. With another `body`, it is another request. If the
+    /// test database keeps its records, use a new `key` in each run.
     ///
     /// ```
     /// use tenure_http::IdempotencyKey;
@@ -104,7 +105,8 @@ impl IdempotencyKey {
         let fingerprint = Fingerprint::new(&head, body.as_ref(), &as_sent);
         // No request has an empty scope, so no real key has this name.
         let name = key::name(key.as_bytes(), "");
-        IdempotencyKey::new(&name, fingerprint, Duration::from_hours(24), None)
+        let attempt = Some(Attempt::new(Places::default()));
+        IdempotencyKey::new(&name, fingerprint, Duration::from_hours(24), attempt)
     }
 
     /// Returns `idempotency:HASH:work`, which has 81 characters. Unlike the header, it differs

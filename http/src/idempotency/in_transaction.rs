@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::{Request, Response};
-use tenure_client::internal::{Attempt, Reporter, WaitingRoom};
+use tenure_client::internal::{Attempt, Places, Reporter};
 use tenure_client::once::Origin;
 use tenure_client::{Error, Holder, Observer};
 use tower_service::Service;
@@ -34,8 +34,7 @@ const UNCHECKED: &str = "The handler has succeeded without calling commit_once o
 /// transactions of its handlers.
 #[derive(Clone, Debug)]
 pub struct InTransaction {
-    pub(super) room: WaitingRoom,
-    pub(super) wait: Duration,
+    pub(super) places: Places,
     pub(super) observers: Vec<Arc<dyn Observer>>,
 }
 
@@ -52,16 +51,14 @@ pub(super) struct Running {
 impl InTransaction {
     pub(super) fn new() -> InTransaction {
         InTransaction {
-            // Half of the default pool of sqlx.
-            room: WaitingRoom::new(5),
-            wait: Duration::from_secs(2),
+            places: Places::default(),
             observers: Vec::new(),
         }
     }
 
     pub(super) fn start(&self, outer: &OuterLocks) -> Arc<Running> {
         Arc::new(Running {
-            attempt: Arc::new(Attempt::new(self.room.clone(), self.wait)),
+            attempt: Attempt::new(self.places.clone()),
             reporter: OnceLock::new(),
             has_outer_lock: !outer.is_empty(),
         })

@@ -253,8 +253,11 @@ impl IdempotencyLayer<InTransaction> {
     ///
     /// | request | with a place | without one |
     /// |---|---|---|
-    /// | a retry of a running request | waits for 2 s, and then gets 409 | waits for 50 ms |
+    /// | a retry of a running request | waits for 2 s, and then gets 409 | waits for 50 ms, or 100 ms on MySQL and MariaDB |
     /// | work whose client has left, or that an outer timeout has dropped | continues for 30 s | is rolled back |
+    ///
+    /// Work comes before retries. A rollback has to wait for a statement that is running, so only the
+    /// database's own timeouts limit work that is blocked there.
     ///
     /// The work continues [in another task](crate#when-the-client-leaves). On a route that also has
     /// a [`LockLayer`](crate::LockLayer), that layer's limits apply to it instead.
@@ -274,7 +277,7 @@ impl IdempotencyLayer<InTransaction> {
 
     /// Sets how long a retry with a place waits for the result of a running request. Default: 2 s.
     pub fn wait(mut self, wait: Duration) -> IdempotencyLayer<InTransaction> {
-        self.kind.wait = wait;
+        self.kind.places.wait = wait;
         self
     }
 
@@ -282,7 +285,7 @@ impl IdempotencyLayer<InTransaction> {
     /// keeps a connection, so the places of all layers together must be fewer than the connections
     /// of your pool. Clones of a layer share their places. Default: 5.
     pub fn max_waiting(mut self, count: usize) -> IdempotencyLayer<InTransaction> {
-        self.kind.room.size = count;
+        self.kind.places.count = count;
         self
     }
 
@@ -322,8 +325,8 @@ impl<K> IdempotencyLayer<K> {
     /// Sets the size limit for the body of a request with a key, in bytes. Default: 1 MiB.
     ///
     /// The layer reads the body into memory, to compare it with that of the first request. If
-    /// `Content-Length` is over the limit, the layer answers 413 without reading. Otherwise, it
-    /// does so as soon as the limit is exceeded.
+    /// `Content-Length` is over the limit, the layer answers 413 at once. Otherwise, it does so
+    /// as soon as the limit is exceeded.
     pub fn max_request_size(mut self, bytes: usize) -> IdempotencyLayer<K> {
         self.keys.max_request_size = bytes;
         self

@@ -87,7 +87,7 @@ impl Leased {
         guard.announce(extensions);
         // A handler that cannot run again is never cancelled early, because it may still finish.
         let may_repeat = !self.storage.never_repeats && !self.lock.is_at_most_once();
-        progress.start(&guard, self.lock.pile().filter(|_| may_repeat));
+        progress.start(&guard, &outer, self.lock.pile().filter(|_| may_repeat));
 
         let run = Run {
             keys: Arc::clone(keys),

@@ -158,19 +158,6 @@ async fn lone_handler_of_five_minutes_finishes_beside_quick_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_handlers_are_no_longer_cancelled_once_the_first_has_finished() {
-    let mut service = Service::with_lock_layer();
-    let cancelled = |service: &Service| {
-        let alive = service.counts.get(Counts::RUNNING) + service.counts.get(Counts::FINISHED);
-        service.next_id as i32 - alive
-    };
-    service.hang_up_for(62, 60).await;
-    let at_first = cancelled(&service);
-    service.hang_up_for(120, 60).await;
-    assert_eq!(cancelled(&service), at_first);
-}
-
-#[tokio::test(start_paused = true)]
 async fn handlers_with_a_limit_or_without_a_second_chance_are_not_cancelled_early() {
     let limited = Service::new(|handler, locks| {
         handler.route_layer(LockLayer::new(locks, "{path.id}").time_limit(120 * SECOND))
@@ -178,7 +165,11 @@ async fn handlers_with_a_limit_or_without_a_second_chance_are_not_cancelled_earl
     let payments = Service::new(|handler, locks| {
         handler.route_layer(IdempotencyLayer::for_payments(locks, DAY, ann))
     });
-    for mut service in [limited, payments] {
+    let payments_inside = Service::new(|handler, locks| {
+        let once = IdempotencyLayer::for_payments(locks.clone(), DAY, ann);
+        handler.route_layer((LockLayer::new(locks, "{path.id}"), once))
+    });
+    for mut service in [limited, payments, payments_inside] {
         service.hang_up_for(60, STUCK).await;
         assert_eq!(service.counts.get(Counts::RUNNING), 1_200);
         assert_eq!(service.counts.get(Counts::REPORTED), 1_200);

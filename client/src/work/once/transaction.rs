@@ -7,7 +7,6 @@ use std::time::UNIX_EPOCH;
 
 use tenure_core::store::Bytes;
 
-use super::attempt::Attempt;
 use super::tenant::Tenant;
 use super::transaction_options::TransactionOnceOptions;
 use crate::MAX_NAME_LENGTH;
@@ -15,6 +14,7 @@ use crate::config::Config;
 use crate::os::host::host_label;
 use crate::types::error::Error;
 use crate::types::outcome::{Once, Origin};
+use crate::work::results::attempt::Attempt;
 use crate::work::results::record::{Record, Terms};
 use crate::work::results::value::Value;
 

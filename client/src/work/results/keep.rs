@@ -5,7 +5,7 @@ use std::time::Duration;
 #[cfg(feature = "calendar")]
 use std::time::SystemTime;
 
-use crate::work::once::attempt::Attempt;
+use super::attempt::Attempt;
 #[cfg(feature = "calendar")]
 use crate::work::periods::period::Period;
 

@@ -147,13 +147,23 @@ async fn lock_within<S: Statements>(
 }
 
 /// Returns a statement that waits for a lock. Its timeout does not abort the transaction.
-pub(super) fn wait_sql(id: &str, wait_ms: u32) -> String {
+fn wait_sql(id: &str, wait_ms: impl Display) -> String {
     format!(
         "do $$ declare own_timeout text := current_setting('lock_timeout'); begin
-        perform set_config('lock_timeout', '{wait_ms}', true);
+        perform set_config('lock_timeout', ({wait_ms})::text, true);
         perform pg_advisory_xact_lock({id});
         perform set_config('lock_timeout', own_timeout, true);
         exception when lock_not_available then null; end $$"
+    )
+}
+
+/// Like [`wait_sql`], for the gate of an HTTP request. It ends well before `statement_timeout`, which
+/// would turn a refusal into an error.
+pub(super) fn wait_for_gate_sql(call: &InTransaction, limit_ms: u32) -> String {
+    let half = "(extract(epoch from current_setting('statement_timeout')::interval) * 500)::int8";
+    wait_sql(
+        &gate_id(call),
+        format!("least({limit_ms}, nullif({half}, 0))"),
     )
 }
 
@@ -215,8 +225,10 @@ async fn claim<S: Statements, E: From<tenure_client::Error> + From<S::Error>>(
     };
 
     let wait = attempt.wait();
-    let again = format!("{}; {claim}", wait_sql(&gate_id(call), wait.limit_ms));
-    if let Some(found) = select_after(transaction, &again, &record).await? {
+    let again = format!("{}; {claim}", wait_for_gate_sql(call, wait.limit_ms));
+    let found = select_after(transaction, &again, &record).await?;
+    wait.end();
+    if let Some(found) = found {
         return Ok(found);
     }
     transaction.execute(&undo_sql(call)).await?;

@@ -3,7 +3,7 @@
 use tenure_client::internal::{InTransaction, Tenant};
 use tenure_client::once::{Once, Value};
 
-use super::any::{Statements, replay, wait_sql};
+use super::any::{Statements, replay, wait_for_gate_sql};
 use crate::results::in_transaction::{gate_id, look_sql, tenant_and_record};
 
 /// What a transaction has found for its key.
@@ -36,13 +36,10 @@ pub(super) async fn look<
         found = match &call.attempt {
             Some(attempt) => {
                 let wait = attempt.wait();
-                let again = after(wait_sql(&gate, wait.limit_ms));
-                Some(
-                    transaction
-                        .query(&again)
-                        .await?
-                        .ok_or_else(|| attempt.give_up())?,
-                )
+                let again = after(wait_for_gate_sql(call, wait.limit_ms));
+                let found = transaction.query(&again).await?;
+                wait.end();
+                Some(found.ok_or_else(|| attempt.give_up())?)
             }
             None => {
                 let again = after(format!(

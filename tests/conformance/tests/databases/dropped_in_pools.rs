@@ -117,9 +117,13 @@ macro_rules! return_if_one_call {
             let committed = calls::commit_once($pool, &key, async |$open| {
                 $insert.await?;
                 $work.await;
-                Ok(())
+                Ok::<_, Failure>(())
             });
-            return committed.await.map(|()| true);
+            return match committed.await {
+                Ok(()) => Ok(true),
+                Err(error) if let Some(Error::Taken { .. }) = error.downcast_ref() => Ok(false),
+                Err(error) => Err(error),
+            };
         }
     };
 }

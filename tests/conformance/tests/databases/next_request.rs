@@ -28,14 +28,19 @@ fn request_outlasts_a_release_that_is_on_its_way_but_not_a_holder() {
     on_each_database(|kind, database| {
         let other = connect(database);
         let (proxy, url) = start_proxy(&database.url());
-        // When a reply leaves the server, the other replica releases the lock that is put here.
-        let releasing = Arc::new(Mutex::new(None::<Box<dyn FnOnce() + Send>>));
+        // When this many replies have left the server, the other replica releases its lock.
+        let releasing = Arc::new(Mutex::new(None::<(u8, tenure_blocking::BlockingLock)>));
         let due = Arc::clone(&releasing);
         proxy.filter(move || {
             let due = Arc::clone(&due);
             Arc::new(move |side, _| {
-                let release = due.lock().unwrap().take_if(|_| side == Side::ToClient);
-                release.into_iter().for_each(|release| release());
+                let is_due = |(replies, _): &mut (u8, _)| {
+                    *replies -= u8::from(side == Side::ToClient);
+                    *replies == 0
+                };
+                if let Some((_, lock)) = due.lock().unwrap().take_if(is_due) {
+                    lock.release().unwrap();
+                }
             })
         });
 
@@ -58,7 +63,7 @@ fn request_outlasts_a_release_that_is_on_its_way_but_not_a_holder() {
 
         let lock = other.request("order").acquire().unwrap();
         assert_eq!(status(), 409);
-        *releasing.lock().unwrap() = Some(Box::new(|| _ = lock.release().unwrap()));
+        *releasing.lock().unwrap() = Some((2, lock));
         assert_eq!(status(), 200);
         assert_eq!(*ends.0.lock().unwrap(), ["held", "acquired"]);
 
@@ -70,4 +75,20 @@ fn request_outlasts_a_release_that_is_on_its_way_but_not_a_holder() {
             runtime.block_on(async { tokio::join!(biased; second, async { drop(lock) }) });
         assert_eq!(second.unwrap().status(), 409);
     });
+}
+
+#[test]
+fn refusal_on_redis_takes_one_attempt() {
+    let server =
+        tenure_support::Server::start(tenure_support::ServerVersion::Redis86, &[]).unwrap();
+    let mut admin = server.client().unwrap();
+    admin.set("lock:order", "other", Some(LONG)).unwrap();
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    let response = runtime.block_on(async {
+        let layer = LockLayer::new(tenure_tokio::connect(&server.url()).await.unwrap(), "order");
+        let handler = service_fn(async |_| Ok::<_, Error>(Response::new(String::new())));
+        layer.layer(handler).oneshot(Request::new(())).await
+    });
+    assert_eq!(response.unwrap().status(), 409);
+    assert_eq!(admin.calls("set").unwrap(), 2);
 }

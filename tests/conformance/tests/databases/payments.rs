@@ -315,7 +315,7 @@ fn one_call_takes_few_round_trips() {
 #[test]
 fn mysql_wrapper_without_error_codes_waits_too() {
     use mysql_async::prelude::Queryable as _;
-    use tenure_client::internal::{Attempt, WaitingRoom, keep_for_attempt};
+    use tenure_client::internal::{Attempt, Places, keep_for_attempt};
     use tenure_mysql::transaction::any::{Statements, once};
 
     struct Wrapper(mysql_async::Conn, Arc<watch::Sender<bool>>);
@@ -347,8 +347,9 @@ fn mysql_wrapper_without_error_codes_waits_too() {
         let ran = once(&mut first, "a", LONG, async |_| Ok::<_, Failure>(1)).await;
         assert_eq!(ran.unwrap().value, 1);
 
-        let attempt = Attempt::new(WaitingRoom::new(1), LONG);
-        let keep = keep_for_attempt(LONG, Some(attempt.into()));
+        let mut places = Places::default();
+        places.wait = LONG;
+        let keep = keep_for_attempt(LONG, Some(Attempt::new(places)));
         let commit = async {
             has_timed_out.subscribe().wait_for(|it| *it).await.unwrap();
             first.0.query_drop("commit").await.unwrap();

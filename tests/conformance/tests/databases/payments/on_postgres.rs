@@ -34,6 +34,18 @@ fn work_keeps_its_own_lock_timeout_after_a_wait() {
 }
 
 #[test]
+fn retry_gets_409_despite_a_short_statement_timeout() {
+    on_postgres(&[Form::OneCall, Form::Long], async |case| {
+        let set = "alter role current_user set statement_timeout = '2s'";
+        case.database.run(set).unwrap();
+        let mut replica = case.replica(2).await;
+        replica.layer = layer().wait(LONG);
+        let _stuck = Stuck::at(&replica, "a").await;
+        assert_eq!(replica.pay("a", quick()).await.status, 409);
+    });
+}
+
+#[test]
 fn one_call_gives_a_waiting_retry_the_receipt_at_repeatable_read() {
     on_postgres(&[Form::OneCall], async |case| {
         let set = "alter role current_user set default_transaction_isolation = 'repeatable read'";
