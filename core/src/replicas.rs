@@ -44,6 +44,10 @@ pub struct Replicas {
     pub on_disk: bool,
 }
 
+/// The replicas that a write needs. `None` stands for the default rule.
+#[cfg(feature = "alloc")]
+pub(crate) type Demand = Option<Replicas>;
+
 /// How many replicas have confirmed a write, and how many were required. To save memory, both
 /// numbers share one byte.
 #[derive(Clone, Copy, PartialEq, Eq)]

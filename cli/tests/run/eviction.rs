@@ -88,3 +88,15 @@ fn at_most_once_starts_no_work_whose_record_may_have_been_evicted() {
         assert_eq!(pay("c"), (0, "ran\n".into(), String::new()));
     }
 }
+
+#[test]
+fn record_of_a_periodic_job_outlasts_a_volatile_policy_that_the_server_hides() {
+    let (store, mut client) = start_cache("volatile-random");
+    client.ok(&["ACL", "SETUSER", "default", "-info"]).unwrap();
+    assert_eq!(run(&store, "a --once-per 12mo"), (0, true));
+    turn_over(&mut client);
+    assert_eq!(run(&store, "a --once-per 12mo"), (0, false));
+
+    assert_eq!(run(&store, "b --once 1h"), (0, true));
+    assert!(client.pttl(&record_key("b")).unwrap() < Some(Duration::MAX));
+}

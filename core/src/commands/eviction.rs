@@ -16,12 +16,12 @@ pub(super) fn build_commands(mut on_command: impl FnMut(&[Arg<'_>])) {
     on_command(&["INFO".into(), "stats".into()]);
 }
 
-/// Reads `INFO memory`. `None` if it hides the settings, as some managed services do.
+/// Reads `INFO memory`. `None` if it hides settings that matter, as some managed services do.
 pub(super) fn parse_policy(memory: &[u8]) -> Option<EvictedKeys> {
     let limit = field(memory, b"maxmemory").and_then(parse::<u64>);
     match (limit, field(memory, b"maxmemory_policy")) {
         (Some(0), _) | (_, Some(b"noeviction")) => Some(EvictedKeys::None),
-        (Some(_), Some(policy)) if policy.starts_with(b"volatile-") => Some(EvictedKeys::WithTtl),
+        (_, Some(policy)) if policy.starts_with(b"volatile-") => Some(EvictedKeys::WithTtl),
         (Some(_), Some(_)) => Some(EvictedKeys::Any),
         _ => None,
     }
@@ -37,7 +37,15 @@ pub(super) fn conclude(policy: Option<EvictedKeys>, stats: &[u8]) -> (Eviction, 
         false => EvictedKeys::None,
     });
     let is_lasting = policy == Some(EvictedKeys::None) || policy.is_none() && count.is_none();
-    (Eviction { keys, has_begun }, is_lasting)
+    let is_hidden = policy.is_none();
+    (
+        Eviction {
+            keys,
+            has_begun,
+            is_hidden,
+        },
+        is_lasting,
+    )
 }
 
 #[cfg(test)]
@@ -81,7 +89,7 @@ mod tests {
             (
                 "maxmemory_policy:volatile-lru",
                 "evicted_keys:0",
-                none,
+                WithTtl,
                 false,
                 false,
             ),
@@ -90,7 +98,14 @@ mod tests {
             let answer = conclude(parse_policy(memory.as_bytes()), stats.as_bytes());
             assert_eq!(
                 answer,
-                (Eviction { keys, has_begun }, is_lasting),
+                (
+                    Eviction {
+                        keys,
+                        has_begun,
+                        is_hidden: !memory.contains("policy")
+                    },
+                    is_lasting
+                ),
                 "{memory}"
             );
         }

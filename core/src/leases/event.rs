@@ -85,6 +85,9 @@ pub struct Holder {
     /// [minimum hold time](crate::config::LeaseConfig::min_hold) ends. In this case, `label` is the
     /// label of the last holder.
     pub released_early: bool,
+    /// Whether Redis has restarted since the waiter saw this holder, and may have lost its lock. The
+    /// holder may have finished, but the waiter honours the lease until it ends.
+    pub seen_before_restart: bool,
 }
 
 /// The reason for a failure, with the error text of the server.
@@ -121,6 +124,7 @@ impl Holder {
         label: None,
         remaining: None,
         released_early: false,
+        seen_before_restart: false,
     };
 
     /// Creates a holder with this label.
@@ -128,7 +132,7 @@ impl Holder {
         Holder {
             label: Some(label.into()),
             remaining,
-            released_early: false,
+            ..Holder::UNKNOWN
         }
     }
 }
@@ -140,6 +144,12 @@ impl fmt::Display for Holder {
             None => f.write_str("an unknown holder")?,
         }
         match self.remaining {
+            Some(remaining) if self.seen_before_restart => write!(
+                f,
+                " (unless it has finished: the server may have lost data in a restart, so waiters \
+                 honour that lease for another {} s)",
+                seconds(remaining)
+            ),
             Some(remaining) if self.released_early => {
                 write!(f, " (already released, free in {} s)", seconds(remaining))
             }

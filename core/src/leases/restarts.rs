@@ -1,4 +1,4 @@
-//! After a restart of the server, a waiter honours the lease that it last saw.
+//! After a restart that may have lost data, a waiter honours the lease that it last saw.
 //!
 //! The holder may not have noticed the restart, and still works. So while the key is missing, the
 //! attempts of the waiter only read.
@@ -45,9 +45,9 @@ impl LeaseTable {
 }
 
 impl Slot {
-    pub(super) fn honours_forgotten_lease(&self, now: Tick) -> bool {
-        self.last_seen
-            .as_ref()
-            .is_some_and(|it| Some(now) < it.forgotten_until)
+    /// Returns the end of the lease that the server may have forgotten, if this waiter honours one.
+    pub(super) fn honoured_lease_end(&self, now: Tick) -> Option<Tick> {
+        let end = self.last_seen.as_ref()?.forgotten_until;
+        end.filter(|end| now < *end)
     }
 }

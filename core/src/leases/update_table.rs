@@ -216,7 +216,12 @@ impl LeaseTable {
             return self.local_holder(now, first_in_queue);
         }
         let last_seen = self.slots[index as usize].last_seen.as_deref();
-        last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone())
+        let mut holder = last_seen.map_or(Holder::UNKNOWN, |last_seen| last_seen.holder.clone());
+        if let Some(end) = self.slots[first_in_queue as usize].honoured_lease_end(now) {
+            holder.seen_before_restart = true;
+            holder.remaining = Some(end.saturating_since(now));
+        }
+        holder
     }
 
     /// Copies the last known holder and the last error from one request to another. Both requests

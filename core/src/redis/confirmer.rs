@@ -5,13 +5,24 @@
 //! connection, and replies come in order. So its reply decides about exactly the writes that are
 //! parked when it arrives, and no batch needs a name. At most one round of `WAIT`s is unanswered.
 //! Other commands are sent as usual.
+//!
+//! | module | decides |
+//! |---|---|
+//! | [`lookout`] | whether the server has a replica |
+//! | [`round`] | which `WAIT`s are sent together |
+//! | [`standing`] | on whose word a write counts |
+//! | [`alarm`] | when to wake the server |
 
+mod alarm;
 mod hooks;
+mod lookout;
 mod parked;
+mod round;
+mod standing;
 
+use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use core::mem;
 use core::time::Duration;
 
 use super::NodeId;
@@ -23,25 +34,23 @@ use crate::connection::{Connection, Response};
 use crate::error::{ConnectionFault, Failure};
 use crate::leases::LeaseTable;
 use crate::queries::QueryId;
-use crate::replicas::{LATENESS_MS, Replicas};
+use crate::replicas::{Demand, Replicas};
 use crate::resp::{Arg, Value, encode_to};
 use crate::time::{Tick, micros};
+use alarm::Alarm;
 use hooks::{ConfirmerHooks, HOOKS};
+use lookout::Lookout;
 use parked::{Parked, Verdict, Write};
+use round::Round;
+use standing::Standing;
 
 /// How long the server waits for a replica by default. A more distant one is left to the witnesses,
 /// because a contended lock changes hands only once for each wait.
 const PATIENCE_MS: u32 = 20;
-/// The word of the witnesses replaces that of a replica for as long as the replica has been
-/// failing, within these limits. So a hiccup leaves only a short gap.
-const MIN_TRUST: Duration = Duration::from_millis(100);
-const MAX_TRUST: Duration = Duration::from_secs(3);
 /// How often a client that writes looks for a replica, while it knows none.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// An idle server notices the end of a `WAIT` late, unless a command wakes it.
-const WAKE_DELAY: Duration = Duration::from_millis(3);
-/// A long queue of writes must not put off the `WAIT` for ever.
-const MAX_WRITES_PER_WAIT: u32 = 4096;
+/// Witnesses can promote a replica as soon as it is back, and a map lists none that has failed.
+const LOOK_INTERVAL_WITH_WITNESSES: Duration = Duration::from_secs(1);
 
 /// Which writes wait for one replica although their request asks for none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,53 +63,22 @@ pub(super) enum DefaultRule {
     WithWitnesses,
 }
 
-/// The replicas that a write needs. `None` stands for the default rule.
-pub(super) type Demand = Option<Replicas>;
-
-/// A default `WAIT` has failed, and nobody has vouched for the server since.
-#[derive(Clone, Debug)]
-struct Doubt {
-    since: Tick,
-    /// The witnesses that have named the server, and when they were asked.
-    votes: Vec<(NodeId, Tick)>,
-}
-
 /// The state of one connection.
 #[derive(Clone, Debug)]
 pub(super) struct Confirmer {
-    pub(super) hooks: &'static ConfirmerHooks,
+    hooks: &'static ConfirmerHooks,
     rule: DefaultRule,
-
-    /// Whether the witnesses list a replica of this server.
-    pub(super) is_listed: bool,
-    /// Whether `INFO` has shown a replica.
-    is_seen: bool,
-    /// `None` if the server refuses `INFO`.
-    next_look_at: Option<Tick>,
-
+    lookout: Lookout,
+    standing: Standing,
+    round: Round,
+    alarm: Alarm,
     parked: Vec<Parked>,
-    /// The `WAIT`s of the next round.
-    due: Vec<Demand>,
-    due_write_count: u32,
-    /// The shortest reply timeout of those writes.
-    due_timeout: Option<Duration>,
-    pub(super) unanswered_count: usize,
-    /// For how long the unanswered round can block the connection.
-    pub(super) block_us: u64,
+    /// The key of the last lock that was written, for the witnesses if no caller waits any more.
+    last_key: Vec<u8>,
     /// For how many milliseconds the leases tolerate a block, and when to work that out again.
     tolerance: Option<(u64, Tick)>,
-    /// When to wake the server, or when the pause ends.
-    pub(super) timer: Option<Tick>,
-    /// Whether the default `WAIT` pauses, which leaves the connection free for a moment.
-    is_pausing: bool,
-
-    /// The first failed `WAIT` since a replica has confirmed a write.
-    failing_since: Option<Tick>,
-    doubt: Option<Doubt>,
-    /// Tells the router to ask the witnesses.
-    pub(super) must_ask: bool,
-    /// Until then, the default rule lets writes count at once.
-    trusted_until: Tick,
+    /// Whether to send a [`LateWait`](RequestTag::LateWait).
+    is_late_wait_due: bool,
 }
 
 impl Confirmer {
@@ -108,26 +86,42 @@ impl Confirmer {
         Box::new(Confirmer {
             hooks: &HOOKS,
             rule,
-            is_listed: false,
-            is_seen: false,
-            next_look_at: Some(Tick::ZERO),
+            lookout: Lookout::new(false),
+            standing: Standing::default(),
+            round: Round::default(),
+            alarm: Alarm::default(),
             parked: Vec::new(),
-            due: Vec::new(),
-            due_write_count: 0,
-            due_timeout: None,
-            unanswered_count: 0,
-            block_us: 0,
+            last_key: Vec::new(),
             tolerance: None,
-            timer: None,
-            is_pausing: false,
-            failing_since: None,
-            doubt: None,
-            must_ask: false,
-            trusted_until: Tick::ZERO,
+            is_late_wait_due: false,
         })
     }
 
     // ---- getters ----
+
+    #[inline]
+    pub(super) fn hooks(&self) -> &'static ConfirmerHooks {
+        self.hooks
+    }
+
+    /// Returns when to call [`submit_waits`](Confirmer::submit_waits) at the latest.
+    #[inline]
+    pub(super) fn timer(&self) -> Option<Tick> {
+        // The server is woken only during a `WAIT`, and a pause comes only after one.
+        self.alarm.at().or(self.standing.pause_end())
+    }
+
+    /// Returns the number of `WAIT`s without a reply.
+    #[inline]
+    pub(super) fn unanswered_count(&self) -> usize {
+        self.round.unanswered_count()
+    }
+
+    /// Returns for how many microseconds those can block the connection.
+    #[inline]
+    pub(super) fn block_us(&self) -> u64 {
+        self.round.block_us()
+    }
 
     /// Returns whether this exchange has a write that would wait, if the server had a replica.
     fn concerns(&self, exchange: &Exchange) -> bool {
@@ -146,25 +140,26 @@ impl Confirmer {
 
     /// Returns whether a write with this demand has to be parked now.
     fn waits(&self, now: Tick, demand: Demand) -> bool {
-        let has_replica = self.is_listed || self.is_seen;
-        demand.is_some()
-            || has_replica && self.rule != DefaultRule::Off && now >= self.trusted_until
+        let is_ruled = self.rule != DefaultRule::Off && self.lookout.knows_replica();
+        demand.is_some() || is_ruled && !self.standing.is_trusted(now)
     }
 
     /// Returns whether [`submit_waits`](Confirmer::submit_waits) may have something to do.
     #[inline]
     pub(super) fn is_active(&self) -> bool {
-        self.timer.is_some() || !self.due.is_empty()
+        self.timer().is_some() || self.round.has_due() || self.is_late_wait_due
     }
 
     pub(super) fn has_parked(&self) -> bool {
         !self.parked.is_empty()
     }
 
-    /// Returns the key of the newest write that waits for the witnesses.
-    pub(super) fn doubted_key<'a>(&self, tables: &'a Tables) -> Option<&'a [u8]> {
+    /// Returns a key about which to ask the witnesses. That of a write whose caller still waits is
+    /// the best, because the last one may have been redirected.
+    pub(super) fn doubted_key<'a>(&'a self, tables: &'a Tables) -> Option<&'a [u8]> {
         let by_default = self.parked.iter().filter(|it| it.demand.is_none());
-        by_default.rev().find_map(|it| it.write.key(tables))
+        let awaited = by_default.rev().find_map(|it| it.write.key(tables));
+        awaited.or(Some(&self.last_key[..]).filter(|key| !key.is_empty()))
     }
 
     // ---- before a write is sent ----
@@ -180,6 +175,7 @@ impl Confirmer {
             return false;
         }
         let op = &exchange.op;
+        leases.key(op.id).clone_into(&mut self.last_key);
         if let Some((ms, _)) = &mut self.tolerance {
             *ms = leases.tolerated_block_ms_of(op.id).min(*ms);
         }
@@ -207,31 +203,18 @@ impl Confirmer {
         timeout: Duration,
     ) {
         if self.waits(now, demand) {
-            self.due_write_count += 1;
-            self.due_timeout = Some(self.due_timeout.map_or(timeout, |it| it.min(timeout)));
-            return self.add_due(demand);
+            return self.round.add_write(demand, timeout);
         }
 
         // `INFO` goes ahead of the write. If it shows a replica, the write is parked after all.
-        let knows_none = self.rule != DefaultRule::Off && !self.is_listed && !self.is_seen;
-        if let Some(at) = self
-            .next_look_at
-            .as_mut()
-            .filter(|at| knows_none && now >= **at)
-        {
-            *at = now + LOOK_INTERVAL;
-            self.submit(
-                out,
-                RequestTag::Replication,
-                timeout,
-                &["INFO".into(), "replication".into()],
-            );
-        }
-    }
-
-    fn add_due(&mut self, demand: Demand) {
-        if !self.due.contains(&demand) {
-            self.due.push(demand);
+        let interval = match self.rule {
+            DefaultRule::Off => return,
+            DefaultRule::WithoutWitnesses => LOOK_INTERVAL,
+            DefaultRule::WithWitnesses => LOOK_INTERVAL_WITH_WITNESSES,
+        };
+        if self.lookout.take_look(now, interval) {
+            let command = ["INFO".into(), "replication".into()];
+            self.submit(out, RequestTag::Replication, timeout, &command);
         }
     }
 
@@ -246,35 +229,30 @@ impl Confirmer {
         has_more: bool,
     ) {
         let reply_timeout = tables.config.reply_timeout;
-        if self.timer.take_if(|at| now >= *at).is_some() && !mem::take(&mut self.is_pausing) {
+        if self.alarm.rings(now) {
             self.submit(out, RequestTag::Ping, reply_timeout, &["PING".into()]);
         }
-        if self.unanswered_count > 0 || has_more && self.due_write_count < MAX_WRITES_PER_WAIT {
-            return;
+        if core::mem::take(&mut self.is_late_wait_due) {
+            // With a count of zero, the server replies at once how many replicas have the writes.
+            let command = ["WAIT".into(), Arg::Int(0), Arg::Int(1)];
+            self.submit(out, RequestTag::LateWait, reply_timeout, &command);
         }
 
-        self.due_write_count = 0;
-        let timeout = self.due_timeout.take().unwrap_or(reply_timeout);
-        let mut due = mem::take(&mut self.due);
-        // A short wait must not stand behind a long one.
-        due.sort_unstable_by_key(|demand| demand.map(|it| it.within_ms));
-        due.retain(|&demand| {
-            if demand.is_none() && self.is_pausing {
-                return true;
-            }
+        let is_pausing = self.standing.is_pausing(now);
+        let Some(timeout) = self.round.begin(has_more, reply_timeout) else {
+            return;
+        };
+        while let Some(demand) = self.round.take(is_pausing) {
             let replicas = demand.unwrap_or_else(|| {
                 let replicas = one_replica(self.patience_ms(now, tables));
-                self.timer = Some(now + replicas.within() + WAKE_DELAY);
+                self.alarm.set(now, replicas.within());
                 replicas
             });
-            self.unanswered_count += 1;
-            self.block_us += (u64::from(replicas.within_ms) + LATENESS_MS) * 1_000;
+            self.round.handle_sent(replicas);
             build_wait_command(replicas, |args| {
                 self.submit(out, RequestTag::Wait(demand), timeout, args)
             });
-            false
-        });
-        self.due = due;
+        }
     }
 
     fn submit(
@@ -284,10 +262,14 @@ impl Confirmer {
         timeout: Duration,
         args: &[Arg<'_>],
     ) {
-        out.submit(tag, timeout + Duration::from_micros(self.block_us), |out| {
-            encode_to(args, out);
-            1
-        });
+        out.submit(
+            tag,
+            timeout + Duration::from_micros(self.block_us()),
+            |out| {
+                encode_to(args, out);
+                1
+            },
+        );
     }
 
     /// Returns the timeout of the next default `WAIT`.
@@ -303,7 +285,10 @@ impl Confirmer {
 
         // `WAIT` is for the newest write, which a distant replica never has within a short wait. So
         // while the witnesses are silent, the waits grow, but end before a write has to fail.
-        let doubted_for = self.doubt.as_ref().map(|it| now.saturating_since(it.since));
+        let doubted_for = self
+            .standing
+            .doubted_since()
+            .map(|it| now.saturating_since(it));
         let first = self.parked.iter().find(|it| it.demand.is_none());
         let time_left = first.map(|it| it.fails_at.saturating_since(now));
         let longest = doubted_for.min(time_left).unwrap_or_default();
@@ -335,14 +320,15 @@ impl Confirmer {
             }
             _ => return debug_assert!(false, "only leases and queries write"),
         };
+        self.alarm.handle_write(now, held.sent_at);
         self.parked.push(Parked {
             write,
             demand,
             fails_at: now + timeout,
         });
         // Otherwise, the end of the round makes up for a `WAIT` that it lacks.
-        if self.unanswered_count == 0 {
-            self.add_due(demand);
+        if self.unanswered_count() == 0 {
+            self.round.add(demand);
         }
     }
 
@@ -357,11 +343,16 @@ impl Confirmer {
         reply: &Response<'_, RequestTag>,
     ) -> Result<(), ConnectionFault> {
         let value = &reply.value;
-        let RequestTag::Wait(demand) = reply.tag else {
-            let has_replica = has_replica(value);
-            self.is_seen = has_replica == Some(true);
-            self.next_look_at = has_replica.and(self.next_look_at);
-            return Ok(());
+        let demand = match reply.tag {
+            RequestTag::Wait(demand) => demand,
+            RequestTag::LateWait => {
+                self.handle_late_wait(now, tables, value);
+                return Ok(());
+            }
+            _ => {
+                self.lookout.handle_look(has_replica(value));
+                return Ok(());
+            }
         };
 
         match demand {
@@ -376,46 +367,39 @@ impl Confirmer {
             None => self.handle_default_wait(now, tables, value),
         }
 
-        self.unanswered_count -= 1;
-        if self.unanswered_count == 0 {
-            self.block_us = 0;
-            for index in 0..self.parked.len() {
-                self.add_due(self.parked[index].demand);
-            }
+        if self.round.handle_reply() {
+            self.parked.iter().for_each(|it| self.round.add(it.demand));
         }
         Ok(())
     }
 
     fn handle_default_wait(&mut self, now: Tick, tables: &mut Tables, reply: &Value<'_>) {
-        self.timer = None;
-        match parse_confirmation(one_replica(PATIENCE_MS), reply) {
+        let failure = parse_confirmation(one_replica(PATIENCE_MS), reply);
+        self.alarm.handle_reply(failure.is_none());
+        match failure {
             None => {
-                // Without a write, `WAIT` can succeed although the replica is frozen.
-                if self.parked.iter().any(|it| it.demand.is_none()) {
-                    self.failing_since = None;
-                }
-                self.doubt = None;
+                let is_of_write = self.parked.iter().any(|it| it.demand.is_none());
+                self.standing.handle_confirmation(is_of_write);
                 self.settle(now, tables, Verdict::Counts, |it| it.demand.is_none());
             }
             // The user may not send `WAIT`, or the server lacks it.
-            Some(Failure::Replicas(_)) => self.trust_until(now, tables, Tick::MAX),
+            Some(Failure::Replicas(_)) => {
+                self.standing.trust_for_ever();
+                self.do_without_replica(now, tables, Tick::MAX);
+            }
             // The witnesses have been faster.
-            Some(_) if now < self.trusted_until => {}
+            Some(_) if self.standing.is_trusted(now) => {}
+            Some(_) if self.rule != DefaultRule::WithWitnesses => {
+                self.standing.handle_failure(now);
+                self.count_votes(now, tables, 0);
+            }
             Some(_) => {
-                self.failing_since.get_or_insert(now);
-                if self.rule != DefaultRule::WithWitnesses {
-                    return self.trust(now, tables, now);
-                }
-                self.doubt.get_or_insert(Doubt {
-                    since: now,
-                    votes: Vec::new(),
-                });
-                self.must_ask = true;
+                self.standing.handle_failure(now);
+                self.is_late_wait_due = self.alarm.has_hope();
 
                 // If the witnesses are silent, a later `WAIT` can still confirm the writes.
                 let pause = self.patience_ms(now, tables).min(PATIENCE_MS);
-                self.timer = Some(now + Duration::from_millis(pause.into()));
-                self.is_pausing = true;
+                (self.standing).pause_until(now + Duration::from_millis(pause.into()));
                 let verdict = Verdict::Fails(Failure::PrimaryMayBeCutOff, &[]);
                 self.settle(now, tables, verdict, |it| {
                     it.demand.is_none() && now >= it.fails_at
@@ -424,55 +408,57 @@ impl Confirmer {
         }
     }
 
+    /// A replica that has caught up since the failure is alive, so the trust does not grow.
+    fn handle_late_wait(&mut self, now: Tick, tables: &mut Tables, reply: &Value<'_>) {
+        if parse_confirmation(one_replica(PATIENCE_MS), reply).is_none() {
+            self.alarm.handle_late_confirmation();
+            self.standing.handle_confirmation(true);
+            self.count_parked_writes(now, tables);
+        }
+    }
+
     // ---- witnesses ----
 
+    /// Notes whether the witnesses list a replica of this server.
+    pub(super) fn set_listed(&mut self, is_listed: bool) {
+        self.lookout.is_listed = is_listed;
+    }
+
+    /// Returns `true` once whenever the witnesses have to be asked.
+    pub(super) fn take_question(&mut self) -> bool {
+        self.standing.take_question()
+    }
+
     pub(super) fn has_vote_of(&self, witness: NodeId) -> bool {
-        let mut votes = self.doubt.iter().flat_map(|doubt| &doubt.votes);
-        votes.any(|(id, _)| *id == witness)
+        self.standing.has_vote_of(witness)
     }
 
     /// Notes that a witness has named this server as the primary.
     pub(super) fn add_vote(&mut self, witness: NodeId, asked_at: Tick) {
-        if let Some(doubt) = self.doubt.as_mut().filter(|it| asked_at >= it.since) {
-            doubt.votes.retain(|(id, _)| *id != witness);
-            doubt.votes.push((witness, asked_at));
-        }
+        self.standing.add_vote(witness, asked_at);
     }
 
     /// Lets the writes count if there are `needed` votes. Returns whether no doubt is left.
     pub(super) fn count_votes(&mut self, now: Tick, tables: &mut Tables, needed: usize) -> bool {
-        if let Some(Doubt { votes, .. }) = &mut self.doubt {
-            // An answer may have waited in the socket of a frozen process.
-            votes.retain(|(_, asked_at)| now < *asked_at + MAX_TRUST);
-            if votes.len() >= needed {
-                let asked_at = votes.iter().map(|(_, at)| *at).min();
-                self.trust(now, tables, asked_at.unwrap_or(now));
-            }
+        if let Some(until) = self.standing.count_votes(now, needed) {
+            self.do_without_replica(now, tables, until);
         }
-        self.doubt.is_none()
+        self.standing.doubted_since().is_none()
     }
 
-    /// Does without the replica for a while from `asked_at`.
-    fn trust(&mut self, now: Tick, tables: &mut Tables, asked_at: Tick) {
-        let failing_for = asked_at.saturating_since(self.failing_since.unwrap_or(asked_at));
-        let until = asked_at + failing_for.clamp(MIN_TRUST, MAX_TRUST);
-        self.trust_until(now, tables, until);
-    }
-
-    fn trust_until(&mut self, now: Tick, tables: &mut Tables, until: Tick) {
-        self.trusted_until = until;
-        self.doubt = None;
-        if mem::take(&mut self.is_pausing) {
-            self.timer = None;
-        }
-        // The replica may be gone for good.
-        self.is_seen = false;
-        self.next_look_at = self.next_look_at.and(Some(until));
-        self.due.retain(Option::is_some);
-        self.settle(now, tables, Verdict::Counts, |it| it.demand.is_none());
+    fn do_without_replica(&mut self, now: Tick, tables: &mut Tables, until: Tick) {
+        self.lookout.forget_until(until);
+        self.count_parked_writes(now, tables);
     }
 
     // ---- results ----
+
+    /// Lets the writes under the default rule count, outside a round.
+    fn count_parked_writes(&mut self, now: Tick, tables: &mut Tables) {
+        // A write that is still on its way gets its `WAIT` when it is parked.
+        self.round.cancel_default();
+        self.settle(now, tables, Verdict::Counts, |it| it.demand.is_none());
+    }
 
     fn settle(
         &mut self,
@@ -494,7 +480,7 @@ impl Confirmer {
     fn end(&mut self, now: Tick, tables: &mut Tables, fault: ConnectionFault) {
         self.settle(now, tables, Verdict::Unanswered(fault), |_| true);
         *self = Confirmer {
-            is_listed: self.is_listed,
+            lookout: Lookout::new(self.lookout.is_listed),
             ..*Confirmer::new(self.rule)
         };
     }

@@ -14,7 +14,7 @@ const HOOKS: QueryHooks = QueryHooks {
             .node
             .submit_query_step(now, &mut client.tables, id, &[])
     },
-    handle_reply: QueryExchange::handle_reply,
+    handle_reply: QueryExchange::handle_or_hold,
     is_unanswered_change: Queries::is_unanswered_change,
     handle_no_reply: Queries::handle_no_reply,
     handle_connection_failed: Queries::handle_connection_failed,

@@ -6,7 +6,7 @@
 use core::fmt;
 
 use super::RedisClient;
-use crate::commands::{Capabilities, QueryExchange};
+use crate::commands::{Capabilities, Hold, QueryExchange};
 use crate::connection::Response;
 use crate::error::{ConnectionFault, Failure};
 use crate::leases::LeaseTable;
@@ -16,8 +16,14 @@ use crate::time::Tick;
 
 pub(super) struct QueryHooks {
     pub(super) submit_step: fn(&mut RedisClient, Tick, QueryId),
-    pub(super) handle_reply:
-        fn(&Response<'_, QueryExchange>, Tick, &mut Queries, &mut LeaseTable, &mut Capabilities),
+    pub(super) handle_reply: fn(
+        &Response<'_, QueryExchange>,
+        Tick,
+        &mut Queries,
+        &mut LeaseTable,
+        &mut Capabilities,
+        Hold<'_>,
+    ),
     pub(super) is_unanswered_change: fn(&Queries, QueryId) -> bool,
     pub(super) handle_no_reply: fn(&mut Queries, QueryId, bool, ConnectionFault),
     pub(super) handle_connection_failed: fn(&mut Queries, Failure, ErrorText),
@@ -29,7 +35,7 @@ impl QueryHooks {
     /// Before the first query.
     pub(super) const UNUSED: QueryHooks = QueryHooks {
         submit_step: |_, _, _| {},
-        handle_reply: |_, _, _, _, _| {},
+        handle_reply: |_, _, _, _, _, _| {},
         is_unanswered_change: |_, _| false,
         handle_no_reply: |_, _, _, _| {},
         handle_connection_failed: Queries::note_connection_failure,

@@ -28,6 +28,8 @@ pub(super) struct ServerChecks {
     /// The server whose uptime or eviction policy is being checked. The client uses the server only
     /// after these checks.
     pub(super) server_being_checked: Option<ServerInfo>,
+    /// The first half of the check of the uptime.
+    pub(super) data_source: DataSource,
     reported_eviction_risk: Option<Risk>,
     reported_persistence_risk: Option<Risk>,
 }
@@ -71,15 +73,46 @@ impl ServerChecks {
     }
 }
 
+/// Where the data of a server has come from at its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum DataSource {
+    #[default]
+    Unknown,
+    /// The server does not show it until its data is loaded.
+    Loading,
+    AppendOnlyFile,
+}
+
+impl DataSource {
+    /// Reads the reply to `INFO persistence`. The base of the file has a size only after a start
+    /// from it, or after a rewrite. `aof_enabled` is also set on a server that has lost its disk.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn of(reply: &Value<'_>) -> DataSource {
+        if number(reply, b"loading:") == Some(1) {
+            DataSource::Loading
+        } else if number(reply, b"aof_base_size:") > Some(0)
+            && number(reply, b"aof_rewrites:") == Some(0)
+        {
+            DataSource::AppendOnlyFile
+        } else {
+            DataSource::Unknown
+        }
+    }
+}
+
+/// Reads the number after `name` in a reply to `INFO`.
+#[inline(never)]
+fn number(reply: &Value<'_>, name: &[u8]) -> Option<u64> {
+    let mut lines = reply.as_bytes()?.split(u8::is_ascii_whitespace);
+    lines.find_map(|line| decimal::parse(line.strip_prefix(name)?))
+}
+
 /// Reads the uptime from the reply to `INFO server`.
 #[cold]
 #[inline(never)]
 pub(super) fn uptime(reply: &Value<'_>) -> Result<Duration, FaultWithText> {
-    let mut lines = reply
-        .as_bytes()
-        .unwrap_or_default()
-        .split(u8::is_ascii_whitespace);
-    let seconds = lines.find_map(|line| decimal::parse(line.strip_prefix(b"uptime_in_seconds:")?));
+    let seconds = number(reply, b"uptime_in_seconds:");
     seconds.map(Duration::from_secs).ok_or_else(|| {
         let text = reply.error().unwrap_or_default();
         let fault = match ServerError::of(text) {

@@ -67,6 +67,8 @@ pub struct Server {
     /// The index of the server in its world.
     pub(crate) number: u64,
     pub(crate) restarts: u64,
+    /// Whether the data has come from an append-only file at the last start.
+    pub(crate) has_replayed_log: bool,
     /// The number of the latest connection since the start, as `HELLO` reports it.
     last_id: u64,
     pub(crate) started: Tick,
@@ -154,6 +156,7 @@ impl Server {
             next_sweep: None,
             number: 0,
             restarts: 0,
+            has_replayed_log: false,
             last_id: 0,
             started: Tick::ZERO,
             replicas: Vec::new(),
@@ -171,6 +174,7 @@ impl Server {
         self.down = false;
         self.frozen = false;
         self.restarts += 1;
+        self.has_replayed_log = false;
         self.last_id = 0;
         self.started = started;
         self.forget_scripts();

@@ -127,12 +127,14 @@ pub(super) fn check_primary(info: &StoreInfo, confirming: Option<u64>) -> Vec<Ch
     vec![replication, old_primary]
 }
 
-/// Returns whether each sentinel of the URL has named a primary.
+/// Returns whether each sentinel has named a primary.
 pub(super) fn have_all_sentinels_answered(info: &StoreInfo) -> bool {
-    with_prefix(info, "sentinel ").all(|(_, answer)| answer != NO_ANSWER)
+    let mut all = with_prefix(info, "sentinel ").chain(with_prefix(info, "found sentinel "));
+    all.all(|(_, answer)| answer != NO_ANSWER)
 }
 
 const NO_ANSWER: &str = "no answer";
+const MISSES_PROMOTION: &str = "a planned failover can lose locks";
 
 /// Checks that the sentinels answer, agree, are enough, and act in time.
 pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
@@ -153,9 +155,19 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
         ),
     }));
 
-    // The URL must name enough sentinels, and all that exist.
+    // The URL should name all sentinels, and there must be enough of them.
     let count = sentinels.len();
-    if count < MIN_SENTINELS {
+    let known = number(info, "other_sentinels").map_or(0, |others| others.saturating_add(1));
+    if (count as u64) < known {
+        checks.push(Check::warn(
+            "sentinels",
+            format!(
+                "the URL names {count} of {known}, so a client may not notice that most are cut off"
+            ),
+            "name them all in the URL, if each has an address that stays",
+        ));
+        checks.extend(check_found_sentinels(info));
+    } else if count < MIN_SENTINELS {
         checks.push(Check::warn(
             "sentinels",
             format!("the URL names only {count}; a client that reaches none misses a failover"),
@@ -165,16 +177,14 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
             ),
         ));
     }
-    let known = number(info, "other_sentinels").map_or(0, |others| others.saturating_add(1));
-    if count >= MIN_SENTINELS && (count as u64) < known {
-        checks.push(Check::warn(
+    checks.extend(with_prefix(info, "not subscribed to ").map(|(address, _)| {
+        Check::warn(
             "sentinels",
-            format!(
-                "the URL names {count} of {known}, so a client may not notice that most are cut off"
-            ),
-            "name them all in the URL",
-        ));
-    }
+            format!("the client has no subscription at {address}, so {MISSES_PROMOTION}"),
+            "allow +subscribe &+switch-master &+elected-leader for the user on the sentinels, and \
+             do not set protocol=2",
+        )
+    }));
 
     if checks.is_empty() {
         checks.push(Check::ok(
@@ -186,6 +196,26 @@ pub(super) fn check_sentinels(info: &StoreInfo) -> Vec<Check> {
     let timeout_ms = number(info, "down_after_ms");
     checks.extend(timeout_ms.map(|ms| check_time("down-after-milliseconds", ms, 2_000)));
     checks
+}
+
+/// Checks that the client hears the sentinels that the URL does not name.
+fn check_found_sentinels(info: &StoreInfo) -> Vec<Check> {
+    let unlisted = with_prefix(info, "no list from ").map(|(address, _)| {
+        Check::warn(
+            "sentinels",
+            format!("{address} does not list the other sentinels, so {MISSES_PROMOTION}"),
+            "allow +sentinel|sentinels for the user on the sentinels",
+        )
+    });
+    let silent = with_prefix(info, "found sentinel ").filter(|(_, answer)| *answer == NO_ANSWER);
+    let silent = silent.map(|(address, _)| {
+        Check::warn(
+            "sentinels",
+            format!("the announced sentinel {address} does not answer, so {MISSES_PROMOTION}"),
+            "send SENTINEL FAILOVER only to a sentinel that all clients reach",
+        )
+    });
+    unlisted.chain(silent).collect()
 }
 
 #[cfg(test)]
@@ -224,6 +254,34 @@ mod tests {
         assert_eq!(checks.len(), 2);
         assert!(checks[0].detail.starts_with("b:1 names the primary q:1"));
         assert!(checks[1].detail.starts_with("the URL names only 2"));
+    }
+
+    #[test]
+    fn client_must_hear_each_sentinel_that_can_promote() {
+        let details = |more: &[_]| {
+            let facts = [
+                ("primary", "p:1"),
+                ("other_sentinels", "2"),
+                ("sentinel a:1", "p:1"),
+            ];
+            let checks = check_sentinels(&info(&[&facts, more].concat()));
+            assert!(checks[0].detail.starts_with("the URL names 1 of 3"));
+            Vec::from_iter(checks.into_iter().skip(1).map(|it| it.detail))
+        };
+        assert!(details(&[("found sentinel b:1", "p:1")]).is_empty());
+        for (fact, start) in [
+            (
+                ("found sentinel b:1", NO_ANSWER),
+                "the announced sentinel b:1",
+            ),
+            (("no list from a:1", "yes"), "a:1 does not list"),
+            (
+                ("not subscribed to a:1", "yes"),
+                "the client has no subscription",
+            ),
+        ] {
+            assert!(details(&[fact])[0].starts_with(start));
+        }
     }
 
     #[test]

@@ -113,7 +113,7 @@ fn client_reads_the_holders_token_separately_on_older_servers() {
     let holder = Holder {
         label: None,
         remaining: Some(Duration::from_millis(1500)),
-        released_early: false,
+        ..Holder::UNKNOWN
     };
     assert_eq!(
         driver.leases.poll_event().unwrap().kind,

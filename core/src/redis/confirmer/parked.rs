@@ -1,12 +1,12 @@
 //! A write that the server has made but that does not count yet, and how its result is reported.
 
-use super::Demand;
 use crate::commands::HeldWrite;
 use crate::error::{ConnectionFault, Failure};
 use crate::lease::OpKind;
 use crate::leases::{LeaseTable, Op};
 use crate::queries::{QueryId, QueryReply, QueryStep};
 use crate::redis::tables::Tables;
+use crate::replicas::Demand;
 use crate::store::Reply;
 use crate::time::Tick;
 

@@ -5,7 +5,7 @@ use std::future::pending;
 
 use tenure_client::{LockOptions, Locks};
 use tenure_support::dropping::sweep;
-use tenure_support::{Failure, Server, ServerVersion};
+use tenure_support::{Cluster, Failure, Sentinels, Server, ServerVersion};
 use tokio::time::{sleep, timeout};
 
 use super::*;
@@ -64,7 +64,13 @@ async fn check(verb: Verb, ours: &Locks, theirs: &Locks, name: &str) -> Result<(
     call(verb, ours, name).await
 }
 
-fn sweep_all_verbs(proxy: &Proxy, urls: [&str; 2], open: impl Fn(&Config) -> Result<Locks, Error>) {
+/// Each name begins with `tag`.
+fn sweep_all_verbs(
+    proxy: &Proxy,
+    tag: &str,
+    urls: [&str; 2],
+    open: impl Fn(&Config) -> Result<Locks, Error>,
+) {
     use Verb::*;
 
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -77,7 +83,7 @@ fn sweep_all_verbs(proxy: &Proxy, urls: [&str; 2], open: impl Fn(&Config) -> Res
                 .connect_timeout(LONG);
             open(&config.defaults_for_locks(defaults.clone())).unwrap()
         });
-        let neighbour = ours.acquire("neighbour").await.unwrap();
+        let neighbour = ours.acquire(format!("{tag}neighbour")).await.unwrap();
 
         for verb in [
             TryAcquire,
@@ -92,6 +98,7 @@ fn sweep_all_verbs(proxy: &Proxy, urls: [&str; 2], open: impl Fn(&Config) -> Res
         ] {
             for is_contended in [false, true] {
                 sweep(proxy, (verb, is_contended), async |moment, name| {
+                    let name = &format!("{tag}{name}");
                     let held = match is_contended {
                         true => Some(theirs.acquire(name).await.unwrap()),
                         false => None,
@@ -122,7 +129,38 @@ fn on_redis() {
     let proxy = Proxy::start(server.addr()).unwrap();
     sweep_all_verbs(
         &proxy,
+        "",
         [&proxy.url(), &server.url()],
+        tenure_tokio::connect_lazily,
+    );
+}
+
+#[test]
+fn behind_sentinels_with_the_replica_away() {
+    let setup = Sentinels::setup(ServerVersion::Redis86).replicas(1);
+    let mut all = setup.with_proxies().start().unwrap();
+    all.kill(1);
+    let urls = [all.url(), all.servers()[0].url()];
+    sweep_all_verbs(
+        all.proxy(0),
+        "",
+        [&urls[0], &urls[1]],
+        tenure_tokio::connect_lazily,
+    );
+}
+
+#[test]
+fn in_a_cluster_with_the_replica_away() {
+    let setup = Cluster::setup(ServerVersion::Redis86).with_proxies();
+    let cluster = setup.node_timeout(10 * LONG).start().unwrap();
+    let mut tags = (0..).map(|number| format!("{{{number}}}"));
+    let tag = tags.find(|tag| cluster.owner(tag).unwrap() == 0).unwrap();
+    cluster.node(3).kill();
+    let url = cluster.url();
+    sweep_all_verbs(
+        cluster.proxy(0),
+        &tag,
+        [&url, &url],
         tenure_tokio::connect_lazily,
     );
 }
@@ -132,5 +170,5 @@ fn on_postgres() {
     let database = InDatabase::on_own_server(Database::PostgreSql).unwrap();
     let (proxy, url) = start_proxy(&database.url());
     let open = |config: &Config| tenure_tokio::open_with(config, tenure_postgres::open);
-    sweep_all_verbs(&proxy, [&url, &database.url()], open);
+    sweep_all_verbs(&proxy, "", [&url, &database.url()], open);
 }

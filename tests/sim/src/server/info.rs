@@ -105,6 +105,11 @@ impl Server {
                 ("rdb_last_bgsave_status", "ok".to_owned()),
                 ("aof_enabled", flag(setting("appendonly") == "yes")),
                 ("aof_last_write_status", "ok".to_owned()),
+                ("aof_rewrites", "0".to_owned()),
+                (
+                    "aof_base_size",
+                    flag(self.has_replayed_log && self.server_mode != ServerMode::Loading),
+                ),
             ],
             _ => match self.server_mode {
                 ServerMode::ReadOnly => vec![

@@ -113,7 +113,7 @@ impl Server {
     }
 
     /// Returns whether the append-only file is enabled.
-    fn has_aof(&self) -> bool {
+    pub(crate) fn has_aof(&self) -> bool {
         self.settings.get("appendonly").map(String::as_str) == Some("yes")
     }
 

@@ -17,6 +17,9 @@ pub(crate) struct SentinelState {
     pub(crate) replica_count: usize,
     pub(crate) is_promoting: bool,
     pub(crate) hears_primary: bool,
+    pub(crate) calls_primary_down: bool,
+    /// The hosts of the other sentinels.
+    pub(crate) others: Vec<String>,
     /// Each connection with each of its channels.
     pub(crate) subscribers: BTreeSet<(usize, Vec<u8>)>,
 }
@@ -50,6 +53,16 @@ impl Server {
                             ("ip", state.primary.clone()),
                             ("down-after-milliseconds", "30000".to_owned()),
                             ("config-epoch", state.epoch.to_string()),
+                            ("num-other-sentinels", state.others.len().to_string()),
+                            (
+                                "flags",
+                                if state.calls_primary_down {
+                                    "s_down,master"
+                                } else {
+                                    "master"
+                                }
+                                .to_owned(),
+                            ),
                             ("num-slaves", state.replica_count.to_string()),
                             (
                                 "last-ping-sent",
@@ -62,6 +75,15 @@ impl Server {
                             .chain(state.is_promoting.then_some(promotion))
                             .filter(|(key, _)| !state.hides_epoch || *key != "config-epoch");
                         ServerReply::Map(fields.map(|(key, value)| (key.into(), value)).collect())
+                    }
+                    b"SENTINELS" if is_known => {
+                        let describe = |host: &String| {
+                            let fields = [("ip", host.as_str()), ("port", "6379")];
+                            ServerReply::Map(
+                                fields.map(|(key, value)| (key.into(), value.into())).into(),
+                            )
+                        };
+                        ServerReply::Array(state.others.iter().map(describe).collect())
                     }
                     b"MASTER" => error("ERR No such master with that name"),
                     b"GET-MASTER-ADDR-BY-NAME" if is_known => {

@@ -274,6 +274,7 @@ impl ServerHandle {
                 Entries::new()
             };
             server.restart(now, entries);
+            server.has_replayed_log = with_data && server.has_aof();
         });
     }
 

@@ -29,6 +29,8 @@ impl World {
             replica_count: 0,
             is_promoting: false,
             hears_primary: true,
+            calls_primary_down: false,
+            others: Vec::new(),
             subscribers: BTreeSet::new(),
         };
         let server = self.server(host, ServerModel::Redis8);
@@ -58,6 +60,17 @@ impl Sentinel {
         self.with(|state| state.hears_primary = false);
     }
 
+    /// Flags the primary as down without an open ping, until the sentinel learns of a new one.
+    pub fn call_primary_down(&self) {
+        self.with(|state| state.calls_primary_down = true);
+    }
+
+    /// Sets the other sentinels that this one lists. Default: none.
+    pub fn report_others(&self, others: &[Sentinel]) {
+        let hosts = others.iter().map(|it| it.server().host()).collect();
+        self.with(|state| state.others = hosts);
+    }
+
     /// Publishes `+elected-leader` for the primary `name`. If that is its own, the sentinel reports
     /// a promotion until it learns of a new primary.
     pub fn begin_promotion(&self, name: &str) {
@@ -74,6 +87,7 @@ impl Sentinel {
         self.with(|state| {
             (state.epoch, state.primary) = (epoch, primary);
             (state.is_promoting, state.hears_primary) = (false, true);
+            state.calls_primary_down = false;
         });
     }
 

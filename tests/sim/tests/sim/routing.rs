@@ -3,6 +3,7 @@
 mod addresses;
 mod credentials;
 mod idle;
+mod listeners;
 mod lists;
 mod memory;
 mod partitions;

@@ -177,3 +177,43 @@ fn unknown_name_of_a_primary_is_an_error_that_says_so() -> Outcome {
     assert!(error.to_string().contains("name"), "{error}");
     Ok(())
 }
+
+/// The server serves its replica on another thread, and sees its answer only when it is woken.
+#[test]
+fn quiet_primary_with_io_threads_gets_most_locks_confirmed() -> Outcome {
+    let setup = Sentinels::setup(ServerVersion::Redis86).replicas(1);
+    let all = setup.arguments(&["--io-threads", "2"]).start()?;
+    let client = connect(&all.url(), "me")?;
+    for _ in 0..30 {
+        client.release(client.hold("job", MINUTE)?)?;
+        // The server must be idle.
+        std::thread::sleep(Duration::from_millis(160));
+    }
+    // A client that takes its replica for dead sends about one `WAIT` for six locks.
+    let waits = all.servers()[0].client()?.calls("wait")?;
+    assert_in_time!(waits >= 24, "{waits}");
+    Ok(())
+}
+
+#[test]
+fn store_info_shows_the_found_sentinels_and_a_refused_subscription() -> Outcome {
+    let all = Sentinels::start(ServerVersion::Redis86)?;
+    let [named, other] = [0, 1].map(|at| &all.sentinels()[at]);
+    let rights = [
+        "ACL",
+        "SETUSER",
+        "default",
+        "resetchannels",
+        "&+switch-master",
+        "&__sentinel__:hello",
+    ];
+    other.client()?.ok(&rights)?;
+    let client = connect(&format!("redis+sentinel://{}/locks", named.addr()), "me")?;
+    wait_until("the refusal of the other sentinel", || {
+        let info = client.wait(client.locks().store_info())??;
+        let has = |name: &str, it: &Server| info.fact(&format!("{name} {}", it.addr())).is_some();
+        assert!(!has("not subscribed to", named));
+        Ok(has("found sentinel", other) && has("not subscribed to", other))
+    });
+    Ok(())
+}

@@ -203,6 +203,18 @@ fn sentinel_failover_loses_nothing() {
     }
 }
 
+#[test]
+#[ignore = "a planned switch"]
+fn failover_by_a_sentinel_that_the_url_lacks_loses_nothing() {
+    for kind in KINDS {
+        let all = start_sentinels(kind);
+        let last = all.sentinels()[2].addr();
+        let load = Load::start(&format!("redis+sentinel://{last}/{}", Sentinels::NAME));
+        let losses = load.losses_in(&all.servers()[0], || _ = all.fail_over().unwrap());
+        assert_eq!(losses, Losses::default());
+    }
+}
+
 /// The control for the default rule.
 #[test]
 #[ignore = "a planned switch"]

@@ -108,3 +108,45 @@ fn reconnect_without_a_restart_delays_no_waiter_even_on_a_young_server() {
         let _lock = waiter.take().unwrap().unwrap();
     });
 }
+
+/// The holder releases its lock on the restarted server before the waiter has reconnected.
+#[test]
+fn restart_from_the_append_only_file_delays_no_waiter_however_long_it_loads() {
+    for loading in [ms(0), secs(10)] {
+        simulate(|world| async move {
+            let server = world.server("db", ServerModel::Redis8);
+            server.configure("appendonly", "yes");
+            server.set("lock:n", "other", Some(10 * LEASE));
+            let (_, locks) = connect(&world, "redis://db").await;
+            let waiter = Waiter::start(&world, locks.lock("n"));
+            world.sleep(secs(5)).await;
+            server.stop();
+            world.sleep(secs(2)).await;
+            server.start(true);
+            server.delete("lock:n");
+            server.server_mode(ServerMode::Loading);
+            world.sleep(loading).await;
+            server.server_mode(ServerMode::Normal);
+            world.sleep(secs(2)).await;
+            let _lock = waiter.take().unwrap().unwrap();
+        });
+    }
+}
+
+#[test]
+fn rule_s24_server_that_has_lost_its_append_only_file_delays_waiters_and_they_say_why() {
+    with_silent_holder(
+        KINDS[0].1,
+        |world, server, _lock, locks, waiter| async move {
+            server.configure("appendonly", "yes");
+            server.stop();
+            world.sleep(secs(2)).await;
+            server.start(false);
+            world.sleep(secs(3)).await;
+            let error = locks.lock("n").wait(secs(1)).acquire().await.unwrap_err();
+            assert_matches!(&error, Error::Taken { holder } if holder.seen_before_restart);
+            assert!(error.to_string().contains("restart"), "{error}");
+            assert!(waiter.take().is_none());
+        },
+    );
+}

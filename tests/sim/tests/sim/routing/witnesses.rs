@@ -149,7 +149,7 @@ fn rule_s23_sentinels_that_miss_the_primary_do_not_vouch_for_it() {
         it.sentinels[0].miss_primary();
         pair(&it.world, &locks, "n").await;
         it.world.sleep(secs(1)).await;
-        it.sentinels[1].miss_primary();
+        it.sentinels[1].call_primary_down();
         assert!(locks.try_acquire("n").await.is_err());
     });
 }
@@ -293,7 +293,7 @@ fn server_without_replicas_gets_no_wait_and_few_questions() {
             it.world.sleep(ms(250)).await;
         }
         assert_eq!(count_of(&it.old, b"WAIT"), 0);
-        assert_eq!(count_of(&it.old, b"INFO") - before, 3);
+        assert_eq!(count_of(&it.old, b"INFO") - before, 25);
     });
 }
 
@@ -334,5 +334,69 @@ fn rule_s23_record_on_a_server_that_is_demoted_before_its_wait_does_not_count() 
         let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
         assert_eq!(once.await.unwrap().origin, Origin::RanNotStored);
         assert_eq!(count_of(&server, b"WAIT"), 1);
+    });
+}
+
+#[test]
+fn request_that_ends_early_stalls_no_later_one_while_the_replica_is_away() {
+    on_both(ms(1), |it| async move {
+        it.primary.freeze_replica(0);
+        let (_, locks) = it.connect("").await;
+        pair(&it.world, &locks, &it.names[0]).await;
+        it.world.sleep(secs(5)).await;
+        assert!(
+            locks
+                .lock(&it.names[1])
+                .wait(ms(10))
+                .acquire()
+                .await
+                .is_err()
+        );
+        for name in &it.names[2..30] {
+            it.world.sleep(ms(200)).await;
+            assert!(pair(&it.world, &locks, name).await < 2 * AT_ONCE);
+        }
+    });
+}
+
+#[test]
+fn rule_s23_replica_that_returns_protects_within_a_second() {
+    on_both(ms(1), |it| async move {
+        it.primary.take_replica(0);
+        let (client, locks) = it.connect("").await;
+        pair(&it.world, &locks, &it.names[0]).await;
+        it.primary.add_replica(ms(1));
+        it.world.sleep(secs(1)).await;
+        it.cut_off(&client);
+        assert!(locks.try_acquire(&it.names[1]).await.is_err());
+    });
+}
+
+#[test]
+fn near_replica_costs_no_further_command_however_far_the_client_is() {
+    for latency in [Duration::from_micros(100), ms(8)] {
+        on_both(Duration::from_micros(1_500), |it| async move {
+            let (client, locks) = it.connect("").await;
+            client.link(&it.primary, |link| link.latency = (latency, latency));
+            for name in &it.names[..20] {
+                pair(&it.world, &locks, name).await;
+            }
+            let counts = [b"WAIT", b"PING"].map(|name| count_of(&it.primary, name));
+            assert_eq!(counts, [20, 0]);
+        });
+    }
+}
+
+#[test]
+fn rule_s23_replica_that_confirms_just_too_late_does_not_count_as_failing() {
+    on_both(ms(21), |it| async move {
+        let (client, locks) = it.connect("").await;
+        client.link(&it.primary, |link| link.latency = (ms(1), ms(1)));
+        for _ in 0..40 {
+            pair(&it.world, &locks, &it.names[0]).await;
+            it.world.sleep(ms(150)).await;
+        }
+        it.cut_off(&client);
+        assert!(locks.try_acquire(&it.names[1]).await.is_err());
     });
 }
