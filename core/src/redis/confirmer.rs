@@ -375,7 +375,7 @@ impl Confirmer {
 
     fn handle_default_wait(&mut self, now: Tick, tables: &mut Tables, reply: &Value<'_>) {
         let failure = parse_confirmation(one_replica(PATIENCE_MS), reply);
-        self.alarm.handle_reply(failure.is_none());
+        self.alarm.handle_reply();
         match failure {
             None => {
                 let is_of_write = self.parked.iter().any(|it| it.demand.is_none());
@@ -395,7 +395,7 @@ impl Confirmer {
             }
             Some(_) => {
                 self.standing.handle_failure(now);
-                self.is_late_wait_due = self.alarm.has_hope();
+                self.is_late_wait_due = true;
 
                 // If the witnesses are silent, a later `WAIT` can still confirm the writes.
                 let pause = self.patience_ms(now, tables).min(PATIENCE_MS);
@@ -411,7 +411,6 @@ impl Confirmer {
     /// A replica that has caught up since the failure is alive, so the trust does not grow.
     fn handle_late_wait(&mut self, now: Tick, tables: &mut Tables, reply: &Value<'_>) {
         if parse_confirmation(one_replica(PATIENCE_MS), reply).is_none() {
-            self.alarm.handle_late_confirmation();
             self.standing.handle_confirmation(true);
             self.count_parked_writes(now, tables);
         }

@@ -211,8 +211,8 @@ fn check_found_sentinels(info: &StoreInfo) -> Vec<Check> {
     let silent = silent.map(|(address, _)| {
         Check::warn(
             "sentinels",
-            format!("the announced sentinel {address} does not answer, so {MISSES_PROMOTION}"),
-            "send SENTINEL FAILOVER only to a sentinel that all clients reach",
+            format!("the announced sentinel {address} does not answer or refuses the login, so {MISSES_PROMOTION}"),
+            "give all sentinels the same login, and send SENTINEL FAILOVER only to one that all clients reach",
         )
     });
     unlisted.chain(silent).collect()

@@ -11,8 +11,6 @@ use crate::time::Tick;
 const FIRST_INTERVAL: Duration = Duration::from_millis(2);
 /// How long after the end of the `WAIT` the server is woken.
 const LAST_DELAY: Duration = Duration::from_millis(3);
-/// After this many failures in a row, the replica is dead or distant, and not just unnoticed.
-const MAX_FAILURES: u8 = 8;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Alarm {
@@ -20,7 +18,6 @@ pub(super) struct Alarm {
     ringing: Option<Ringing>,
     /// The shortest time in which the server has answered a write.
     round_trip: Option<Duration>,
-    failure_count: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -36,17 +33,11 @@ impl Alarm {
         self.ringing.map(|it| it.at)
     }
 
-    /// Returns whether the last failure may only be the server's lateness.
-    pub(super) fn has_hope(&self) -> bool {
-        self.failure_count < MAX_FAILURES
-    }
-
     /// Call this when a `WAIT` with this timeout is sent.
     pub(super) fn set(&mut self, now: Tick, timeout: Duration) {
         let last_at = now + timeout + LAST_DELAY;
-        let round_trip = self.round_trip.filter(|_| self.has_hope());
         self.ringing = Some(Ringing {
-            at: round_trip.map_or(last_at, |it| last_at.min(now + it + FIRST_INTERVAL)),
+            at: (self.round_trip).map_or(last_at, |it| last_at.min(now + it + FIRST_INTERVAL)),
             interval: FIRST_INTERVAL,
             last_at,
         });
@@ -74,17 +65,8 @@ impl Alarm {
         true
     }
 
-    pub(super) fn handle_reply(&mut self, is_confirmed: bool) {
+    pub(super) fn handle_reply(&mut self) {
         self.ringing = None;
-        self.failure_count = match is_confirmed {
-            true => 0,
-            false => self.failure_count.saturating_add(1),
-        };
-    }
-
-    /// Call this if a replica turns out to have the writes of a `WAIT` that has failed.
-    pub(super) fn handle_late_confirmation(&mut self) {
-        self.failure_count = 0;
     }
 }
 
@@ -114,17 +96,5 @@ mod tests {
         alarm.handle_write(at(20), at(0));
         alarm.set(at(50), PATIENCE);
         assert_eq!(rings(alarm), [53, 57, 65, 73]);
-    }
-
-    #[test]
-    fn replica_that_keeps_failing_costs_one_command() {
-        let alarm = &mut Alarm::default();
-        alarm.handle_write(at(0), at(0));
-        (0..MAX_FAILURES).for_each(|_| alarm.handle_reply(false));
-        alarm.set(at(0), PATIENCE);
-        assert_eq!(rings(alarm), [23]);
-        alarm.handle_reply(true);
-        alarm.set(at(0), PATIENCE);
-        assert_eq!(rings(alarm), [2, 6, 14, 23]);
     }
 }

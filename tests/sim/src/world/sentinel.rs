@@ -50,6 +50,11 @@ impl Sentinel {
         self.with(|state| state.hides_epoch = true);
     }
 
+    /// Changes the name under which the sentinel knows its primary.
+    pub fn rename(&self, name: &str) {
+        self.with(|state| name.clone_into(&mut state.name));
+    }
+
     /// Sets how many replicas the sentinel knows. Default: 0.
     pub fn report_replicas(&self, count: usize) {
         self.with(|state| state.replica_count = count);

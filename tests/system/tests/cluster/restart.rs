@@ -42,6 +42,8 @@ fn waiter_honours_the_old_lease_only_if_the_server_has_lost_its_append_only_file
         server
             .client()?
             .set("lock:job", "other", Some(10 * MINUTE))?;
+        // A restart within a second shows only in the lower number of the next connection.
+        (0..100).try_for_each(|_| server.client()?.ok(&["PING"]).map(drop))?;
         let proxy = Proxy::start(server.addr())?;
         let client = TestClient::start(&proxy.url(), |config| config)?;
         let waiter = client.spawn(client.locks().acquire("job"));

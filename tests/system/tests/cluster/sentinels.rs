@@ -1,6 +1,7 @@
 //! The client follows the sentinels.
 
 use std::assert_matches;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tenure_client::Error;
@@ -184,14 +185,15 @@ fn quiet_primary_with_io_threads_gets_most_locks_confirmed() -> Outcome {
     let setup = Sentinels::setup(ServerVersion::Redis86).replicas(1);
     let all = setup.arguments(&["--io-threads", "2"]).start()?;
     let client = connect(&all.url(), "me")?;
+    let mut counts = BTreeSet::new();
     for _ in 0..30 {
         client.release(client.hold("job", MINUTE)?)?;
+        counts.insert(all.servers()[0].client()?.calls("wait")?);
         // The server must be idle.
         std::thread::sleep(Duration::from_millis(160));
     }
-    // A client that takes its replica for dead sends about one `WAIT` for six locks.
-    let waits = all.servers()[0].client()?.calls("wait")?;
-    assert_in_time!(waits >= 24, "{waits}");
+    // A client that takes its replica for dead waits for about one lock in six.
+    assert_in_time!(counts.len() >= 24, "{counts:?}");
     Ok(())
 }
 
