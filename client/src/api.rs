@@ -6,6 +6,7 @@ pub(crate) mod locks;
 
 pub(crate) mod run;
 
+mod data;
 pub(crate) mod lock;
 pub(crate) mod lock_set;
 pub(crate) mod run_all;

@@ -11,6 +11,7 @@ pub(crate) mod location;
 pub(crate) mod redis;
 pub(crate) mod session_timing;
 mod sessions;
+pub(crate) mod step_driver;
 pub(crate) mod timeouts;
 
 use std::path::PathBuf;

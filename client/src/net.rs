@@ -2,6 +2,7 @@
 
 pub(crate) mod buffered_writer;
 pub(crate) mod dial;
+pub(crate) mod encryption;
 #[cfg(feature = "_tls")]
 pub(crate) mod tls;
 

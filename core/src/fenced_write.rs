@@ -11,7 +11,7 @@ use crate::names::{FENCE_SUFFIX, Names};
 /// may have together. More would delay the renewals on the same connection.
 pub(crate) const MAX_WRITE_SIZE: usize = 16 * 1024;
 
-/// Why the driver has not begun a [fenced write](crate::Driver::fenced_write).
+/// Why the client has not begun a [fenced write](crate::Driver::fenced_write).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WriteError {
@@ -21,6 +21,8 @@ pub enum WriteError {
     NoFence,
     /// The key and the value have more than 16 KiB together.
     TooLarge,
+    /// In a cluster, the key is not in the slot of the lock.
+    OtherSlot,
 }
 
 impl fmt::Display for WriteError {
@@ -31,15 +33,21 @@ impl fmt::Display for WriteError {
                 "a fenced write needs an exclusive lock that was granted with a fence"
             }
             WriteError::TooLarge => "the key and the value of a fenced write have more than 16 KiB",
+            WriteError::OtherSlot => {
+                "in a cluster, a fenced write needs a key in the slot of its lock; use `data_key`"
+            }
         })
     }
 }
 
 impl core::error::Error for WriteError {}
 
-/// A script for Redis or Valkey that writes a value only if the writer still holds the lock. The
-/// writer proves this with its fence. The script also refuses the write if the data already has a
-/// higher fence.
+/// A script for another client of Redis or Valkey, which writes a value only if the writer still holds
+/// the lock. The writer proves this with its fence. The script also refuses the write if the data
+/// already has a higher fence.
+///
+/// **A failover can lose these writes, also after `WAIT`,** because the old primary and its other
+/// replicas go on confirming. The method `fenced_write` of a held lock or of the driver prevents that.
 ///
 /// The data must be on the same server as the lock. The check and the write are one atomic step, so
 /// only the current holder can write. Process pauses and clock differences do not affect this
@@ -54,7 +62,7 @@ impl core::error::Error for WriteError {}
 /// use tenure_core::{FencedWrite, WriteResult};
 ///
 /// let fence = 1_796_000_000_000_000;
-/// let write = FencedWrite::new("lock:", b"ledger", fence, b"{lock:ledger}:total", b"42")?;
+/// let write = FencedWrite::new("lock:", b"ledger", fence, b"lock:{lock:ledger}:data:total", b"42")?;
 /// let mut words: Vec<&[u8]> = vec![b"EVAL", write.text.as_bytes(), b"3"];
 /// words.extend(write.keys.iter().map(Vec::as_slice));
 /// words.extend(write.arguments.iter().map(Vec::as_slice));
@@ -84,7 +92,8 @@ pub enum WriteResult {
     /// remembers the lock's latest fence. The server keeps that fence for one day, and the holder
     /// extends that time every three hours.
     NotHeld,
-    /// Nothing was written, because a later holder has already written.
+    /// Nothing was written, because the data has a higher fence although the writer holds its lock.
+    /// Usually, another lock writes to the same key.
     Outdated,
 }
 
@@ -95,8 +104,7 @@ impl FencedWrite {
     /// hold the lock `name` with the given `fence`.
     ///
     /// `prefix` is the client's key prefix, which is `lock:` by default. On a cluster, `data` must
-    /// be in the same slot as the lock. To ensure this, put the lock's key in braces at the start
-    /// of `data`, as in `{lock:ledger}:total`.
+    /// be in the same slot as the lock, as a [`data_key`](Names::data_key) is.
     ///
     /// # Errors
     /// Returns [`ConfigError::Prefix`] or [`ConfigError::Name`] if the prefix or the name is

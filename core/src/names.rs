@@ -170,10 +170,13 @@ impl Names {
     /// braces in lock names are escaped, so the key of a lock never looks like a helper key.
     fn is_helper_key(&self, after_prefix: &[u8]) -> bool {
         let after_brace = after_prefix.strip_prefix(b"{").unwrap_or_default();
-        HELPER_KEY_SUFFIXES.iter().any(|suffix| {
-            let key = after_brace.strip_suffix(suffix.as_bytes());
-            let key = key.and_then(|key| key.strip_suffix(b"}:"));
-            key.is_some_and(|key| key.starts_with(self.prefix.as_bytes()))
+        let Some(rest) = after_brace.strip_prefix(self.prefix.as_bytes()) else {
+            return false;
+        };
+        let mut suffixes = (0..rest.len()).filter_map(|at| rest[at..].strip_prefix(b"}:"));
+        suffixes.any(|suffix| {
+            let is_known = |known: &&str| known.as_bytes() == suffix;
+            suffix.starts_with(DATA_SUFFIX.as_bytes()) || HELPER_KEY_SUFFIXES.iter().any(is_known)
         })
     }
 
@@ -182,6 +185,19 @@ impl Names {
     /// and the returned key never collides with the key of a lock.
     pub fn helper_key(&self, key: &[u8], suffix: &str) -> Vec<u8> {
         self.helper_key_parts(key, suffix).concat()
+    }
+
+    /// Returns the key `PREFIX{KEY}:data:DATA`, for data that is written under the lock `name`. It is
+    /// in the slot of that lock, and no other lock or prefix has it.
+    ///
+    /// # Errors
+    /// [`ConfigError::Name`] if `name` is not valid.
+    pub fn data_key(&self, name: &[u8], data: &[u8]) -> Result<Vec<u8>, ConfigError> {
+        let mut key = Vec::new();
+        self.write_key(name, &mut key)?;
+        let mut data_key = self.helper_key(&key, DATA_SUFFIX);
+        data_key.extend_from_slice(data);
+        Ok(data_key)
     }
 
     /// Returns the parts of a [helper key](Names::helper_key).
@@ -202,6 +218,8 @@ pub const QUEUE_SUFFIX: &str = "queue";
 pub const WAITER_LEASES_SUFFIX: &str = "alive";
 /// The suffix of the helper key that stores the result of work that runs once.
 pub const RESULT_SUFFIX: &str = "result";
+/// The start of the suffix of a [data key](Names::data_key).
+const DATA_SUFFIX: &str = "data:";
 const HELPER_KEY_SUFFIXES: [&str; 5] = [
     RESULT_SUFFIX,
     FORCE_RELEASE_SUFFIX,

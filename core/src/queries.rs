@@ -40,6 +40,8 @@
 
 mod answer;
 mod data;
+mod data_steps;
+mod data_window;
 mod list;
 mod results;
 
@@ -50,13 +52,16 @@ use core::fmt;
 use core::time::Duration;
 
 use crate::error::{ConfigError, ConnectionFault, Failure};
-use crate::leases::{ErrorReport, LeaseId};
+use crate::fenced_write::WriteResult;
+use crate::leases::ErrorReport;
 use crate::names::Names;
 use crate::record::{KeyInfo, QueueInfo};
+use crate::replicas::Demand;
 use crate::store::{Bytes, ErrorText};
 use crate::time::{Deadline, DeadlineReason, Tick};
 pub use answer::{Answer, LockInfo, LockList, StoreFacts, Warning};
 pub use data::DataArgs;
+use data_steps::DataSteps;
 use list::ListProgress;
 pub(crate) use list::ListedServers;
 pub use results::{EvictedKeys, Eviction, ResultArgs, ResultChange};
@@ -152,7 +157,7 @@ pub enum QueryStep {
         /// A key of that server.
         key: Bytes,
     },
-    /// Write or read the caller's own data. Only the [`Driver`](crate::Driver) starts this step.
+    /// Write or read the caller's own data. Only a client of Redis or Valkey starts this step.
     Data(DataArgs),
 }
 
@@ -285,8 +290,8 @@ pub struct Queries {
     pub(crate) last_id: u64,
     /// The reason why there is no connection to the store.
     connection_error: Option<ErrorReport>,
-    /// The locks of the fenced writes that have ended, until the table of leases is told.
-    pub(crate) ended_writes: Vec<LeaseId>,
+    /// Exists from the first fenced write or read.
+    data: Option<Box<DataSteps>>,
 }
 
 impl Queries {
@@ -303,7 +308,7 @@ impl Queries {
             timeout,
             last_id: 0,
             connection_error: None,
-            ended_writes: Vec::new(),
+            data: None,
         }
     }
 
@@ -340,12 +345,14 @@ impl Queries {
         Some(&self.pending.get(&id)?.step)
     }
 
-    /// Returns the change that a query makes, if replicas have to confirm it.
-    pub(crate) fn change_to_confirm(&self, id: QueryId) -> Option<&ResultChange> {
+    /// Returns which replicas have to confirm a query, if it makes such a change.
+    pub(crate) fn demand_of(&self, id: QueryId) -> Option<Demand> {
         match self.step(id)? {
             QueryStep::StoredResult(args) => {
-                args.change.as_ref().filter(|it| it.needs_confirmation)
+                let change = args.change.as_ref().filter(|it| it.needs_confirmation);
+                change.map(|it| it.replicas)
             }
+            QueryStep::Data(args) => args.writer.map(|_| args.replicas),
             _ => None,
         }
     }
@@ -365,9 +372,9 @@ impl Queries {
     pub(crate) fn step_with_partial_reply(
         &mut self,
         id: QueryId,
-    ) -> Option<(&QueryStep, &mut PartialQueryReply)> {
+    ) -> Option<(&mut QueryStep, &mut PartialQueryReply)> {
         let pending = self.pending.get_mut(&id)?;
-        Some((&pending.step, &mut pending.partial_reply))
+        Some((&mut pending.step, &mut pending.partial_reply))
     }
 
     /// Returns whether this is a query that lists locks.
@@ -427,10 +434,6 @@ impl Queries {
             }),
         };
         Ok(self.start_step(now, step, list))
-    }
-
-    pub(crate) fn start_data_step(&mut self, now: Tick, args: DataArgs) -> QueryId {
-        self.start_step(now, QueryStep::Data(args), None)
     }
 
     fn start_step(&mut self, now: Tick, step: QueryStep, list: Option<ListProgress>) -> QueryId {
@@ -665,6 +668,15 @@ impl Queries {
         }
     }
 
+    /// Ends a query whose write counts.
+    pub(crate) fn finish_write(&mut self, id: QueryId) {
+        let answer = match self.step(id) {
+            Some(QueryStep::Data(_)) => Answer::Written(WriteResult::Done),
+            _ => Answer::ResultChanged(true),
+        };
+        self.finish(id, Ok(answer));
+    }
+
     pub(crate) fn finish(&mut self, id: QueryId, result: Result<Answer, ErrorReport>) {
         let pending = self.remove_pending_query(id);
         if pending.is_some_and(|pending| !pending.is_cancelled) {
@@ -676,7 +688,7 @@ impl Queries {
         let pending = self.pending.remove(&id)?;
         self.deadlines.remove(&(pending.deadline, id));
         if let QueryStep::Data(args) = &pending.step {
-            self.ended_writes.extend(args.writer);
+            self.end_data_step(id, args);
         }
         Some(pending)
     }

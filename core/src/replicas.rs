@@ -105,6 +105,27 @@ impl Replicas {
     pub const fn within(self) -> Duration {
         Duration::from_millis(self.within_ms as u64)
     }
+
+    /// Returns what a request needs if its URL asks for `count` replicas. A count of zero stays
+    /// invalid.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn at_least(count: u8, own: Demand, lease: Duration, timeout: Duration) -> Replicas {
+        match own {
+            Some(own) if own.count == 0 => own,
+            Some(own) => Replicas {
+                count: count.max(own.count),
+                ..own
+            },
+            None => Replicas {
+                count,
+                within_ms: timeout
+                    .min(lease / 10)
+                    .as_millis()
+                    .clamp(1, u32::MAX.into()) as u32,
+                on_disk: false,
+            },
+        }
+    }
 }
 
 impl ReplicasFault {

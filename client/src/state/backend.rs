@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenure_core::error::ConfigError;
 use tenure_core::leases::{self, LeaseId, LeaseRequest, LeaseTable};
 use tenure_core::queries::{Query, QueryId, QueryResult};
-use tenure_core::redis::ConnectionEvent;
+use tenure_core::redis::{ConnectionEvent, RedisClient};
 use tenure_core::time::Tick;
 
 use crate::observers::clock_comparison::ClockStep;
@@ -24,6 +24,10 @@ pub(crate) trait Backend: Send + 'static {
     fn acquire(&mut self, now: Tick, request: &LeaseRequest<'_>) -> Result<LeaseId, Error>;
     fn start_query(&mut self, now: Tick, query: &Query) -> Result<QueryId, ConfigError>;
     fn cancel_query(&mut self, id: QueryId);
+    /// Returns the client of Redis and Valkey, for what only they can do.
+    fn redis_mut(&mut self) -> Option<&mut RedisClient> {
+        None
+    }
     fn close(&mut self, now: Tick);
     fn handle_timeout(&mut self, now: Tick);
     /// Returns the time by which the driver must run again, or `Tick::MAX` if there is none.

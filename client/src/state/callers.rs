@@ -6,6 +6,7 @@ use std::sync::{Arc, TryLockError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tenure_core::WriteError;
 use tenure_core::commands::Risk;
 use tenure_core::config::Wait;
 use tenure_core::internal::replicas_of;
@@ -163,6 +164,34 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
             state.queries.insert(id, PendingQuery::default());
             Ok(id)
         })
+    }
+
+    fn start_data_step(
+        &self,
+        key: &[u8],
+        write: Option<(&LockState, &[u8])>,
+    ) -> Result<QueryId, Error> {
+        self.change_and_send(|state, now| {
+            state.check_is_open()?;
+            let redis = state.backend.redis_mut();
+            let redis =
+                redis.ok_or_else(|| Error::invalid_input("fenced writes need Redis or Valkey"))?;
+            let id = match write {
+                None => redis.fenced_read(now, key),
+                Some((lock, value)) => {
+                    match redis.fenced_write(now, lock.id().ok_or(Error::NotHeld)?, key, value) {
+                        Err(WriteError::Released) => return Err(Error::NotHeld),
+                        id => id.map_err(|error| Error::invalid_input(error.to_string()))?,
+                    }
+                }
+            };
+            state.queries.insert(id, PendingQuery::default());
+            Ok(id)
+        })
+    }
+
+    fn data_key(&self, name: &[u8], data: &[u8]) -> Result<Vec<u8>, Error> {
+        Ok(self.lock().backend.leases().names().data_key(name, data)?)
     }
 
     fn poll_query(&self, id: QueryId, cx: &mut Context<'_>) -> Poll<Result<Answer, Error>> {

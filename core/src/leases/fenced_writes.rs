@@ -3,9 +3,15 @@
 use super::{LeaseId, LeaseTable, Slot};
 use crate::fenced_write::{FencedWrite, WriteError};
 use crate::lease::State;
+use crate::names::Names;
 use crate::time::Tick;
 
 impl LeaseTable {
+    /// Returns the prefix and the label.
+    pub fn names(&self) -> &Names {
+        &self.names
+    }
+
     /// Returns the fence of the lock's grant, if it has one. This says nothing about its validity.
     pub(crate) fn fence(&self, id: LeaseId) -> Option<u64> {
         self.slot(id)?.extras.as_ref()?.fence

@@ -3,11 +3,13 @@
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::fmt;
+use core::time::Duration;
 
 use super::Answer;
 use crate::error::Failure;
 use crate::fenced_write::{FencedWrite, WriteResult};
 use crate::leases::LeaseId;
+use crate::replicas::Demand;
 use crate::resp::Value;
 
 /// The arguments of a [`QueryStep::Data`](super::QueryStep::Data).
@@ -19,11 +21,24 @@ pub struct DataArgs {
     pub(crate) writer: Option<LeaseId>,
     /// Whether the command was sent on a connection that has ended without a reply.
     pub(super) may_have_run: bool,
+    /// The replicas that the lock of a write asks for.
+    pub(super) replicas: Demand,
+    /// The server in whose window the step has taken room, and how much.
+    pub(super) room: Option<(u32, usize)>,
+    /// How long the reply has taken.
+    pub(super) round_trip: Option<Duration>,
+    /// The length of the value that a read has returned.
+    pub(super) value_len: Option<usize>,
 }
 
 impl DataArgs {
     /// The script is sent as text. After `NOSCRIPT`, a later write could overtake this one.
-    pub(crate) fn write(writer: LeaseId, write: FencedWrite, number: u64) -> DataArgs {
+    pub(crate) fn write(
+        writer: LeaseId,
+        write: FencedWrite,
+        number: u64,
+        replicas: Demand,
+    ) -> DataArgs {
         let start = ["EVAL", write.text, "3"].map(Vec::from);
         let words = start
             .into_iter()
@@ -32,23 +47,52 @@ impl DataArgs {
             .chain([number.to_string().into_bytes()])
             .collect();
         DataArgs {
-            words,
             writer: Some(writer),
-            may_have_run: false,
+            replicas,
+            ..DataArgs::new(words)
         }
     }
 
     pub(crate) fn read(key: &[u8]) -> DataArgs {
-        let words = [b"HGET", key, b"value"].map(Vec::from).into();
+        DataArgs::new([b"HGET", key, b"value"].map(Vec::from).into())
+    }
+
+    fn new(words: Vec<Vec<u8>>) -> DataArgs {
         DataArgs {
             words,
             writer: None,
             may_have_run: false,
+            replicas: None,
+            room: None,
+            round_trip: None,
+            value_len: None,
         }
     }
 
+    /// Returns the key of the data.
+    pub(super) fn key(&self) -> &[u8] {
+        &self.words[if self.writer.is_some() { 5 } else { 1 }]
+    }
+
+    /// Returns the key of the lock for a write, and that of the data for a read.
+    pub(crate) fn routing_key(&self) -> &[u8] {
+        &self.words[if self.writer.is_some() { 3 } else { 1 }]
+    }
+
+    pub(super) fn write_len(&self) -> Option<usize> {
+        self.writer.map(|_| self.words.iter().map(Vec::len).sum())
+    }
+
     /// Returns `None` if the reply is an error, or has an unexpected type.
-    pub(crate) fn answer(&self, reply: &Value<'_>) -> Option<Result<Answer, Failure>> {
+    pub(crate) fn answer(
+        &mut self,
+        reply: &Value<'_>,
+        round_trip: Duration,
+    ) -> Option<Result<Answer, Failure>> {
+        self.round_trip = Some(round_trip);
+        if self.writer.is_none() {
+            self.value_len = Some(reply.as_bytes().map_or(0, <[u8]>::len));
+        }
         Some(Ok(match (self.writer, reply) {
             (Some(_), _) => match WriteResult::of(reply.as_int()?)? {
                 // The lock may have ended between the two attempts.

@@ -56,7 +56,7 @@ const LOOK_INTERVAL_WITH_WITNESSES: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DefaultRule {
     Off,
-    /// Records and minimum holds. Without witnesses, an unconfirmed write counts anyway, so a wait
+    /// Records, fenced writes and minimum holds. Without witnesses, an unconfirmed write counts anyway, so a wait
     /// covers only a crash within the replica's lag. That is not worth the delay of each grant.
     WithoutWitnesses,
     /// Grants and renewals too.
@@ -171,14 +171,14 @@ impl Confirmer {
         leases: &LeaseTable,
         exchange: &Exchange,
     ) -> bool {
-        if !self.concerns(exchange) {
-            return false;
-        }
         let op = &exchange.op;
-        leases.key(op.id).clone_into(&mut self.last_key);
         if let Some((ms, _)) = &mut self.tolerance {
             *ms = leases.tolerated_block_ms_of(op.id).min(*ms);
         }
+        if !self.concerns(exchange) {
+            return false;
+        }
+        leases.key(op.id).clone_into(&mut self.last_key);
         self.prepare(leases.now(), out, op.replicas, leases.reply_timeout(op));
         true
     }
@@ -190,8 +190,8 @@ impl Confirmer {
         tables: &Tables,
         id: QueryId,
     ) {
-        if let Some(change) = tables.queries.change_to_confirm(id) {
-            self.prepare(now, out, change.replicas, tables.config.reply_timeout);
+        if let Some(demand) = tables.queries.demand_of(id) {
+            self.prepare(now, out, demand, tables.config.reply_timeout);
         }
     }
 
@@ -243,11 +243,18 @@ impl Confirmer {
             return;
         };
         while let Some(demand) = self.round.take(is_pausing) {
-            let replicas = demand.unwrap_or_else(|| {
-                let replicas = one_replica(self.patience_ms(now, tables));
-                self.alarm.set(now, replicas.within());
-                replicas
-            });
+            let replicas = match demand {
+                Some(replicas) if tables.shortens_waits => {
+                    let tolerated_ms = self.tolerated_ms(now, tables);
+                    self.round.shorten(replicas, tolerated_ms)
+                }
+                Some(replicas) => replicas,
+                None => {
+                    let replicas = one_replica(self.patience_ms(now, tables));
+                    self.alarm.set(now, replicas.within());
+                    replicas
+                }
+            };
             self.round.handle_sent(replicas);
             build_wait_command(replicas, |args| {
                 self.submit(out, RequestTag::Wait(demand), timeout, args)
@@ -272,16 +279,22 @@ impl Confirmer {
         );
     }
 
-    /// Returns the timeout of the next default `WAIT`.
-    fn patience_ms(&mut self, now: Tick, tables: &Tables) -> u32 {
+    /// Returns for how long a round may block the connection.
+    fn tolerated_ms(&mut self, now: Tick, tables: &Tables) -> u64 {
         // `tolerated_block_ms` visits every lease, so it is not called for each round.
         self.tolerance.take_if(|(_, until)| now >= *until);
         let (tolerated_ms, _) = *self.tolerance.get_or_insert_with(|| {
             (
-                tables.leases.tolerated_block_ms(true),
+                tables.leases.tolerated_block_ms(),
                 now + Duration::from_secs(1),
             )
         });
+        tolerated_ms
+    }
+
+    /// Returns the timeout of the next default `WAIT`.
+    fn patience_ms(&mut self, now: Tick, tables: &Tables) -> u32 {
+        let tolerated_ms = self.tolerated_ms(now, tables);
 
         // `WAIT` is for the newest write, which a distant replica never has within a short wait. So
         // while the witnesses are silent, the waits grow, but end before a write has to fail.
@@ -311,12 +324,12 @@ impl Confirmer {
                 )
             }
             RequestTag::Query(exchange) => {
-                let write = Write::Record(exchange.id);
-                let change = tables.queries.change_to_confirm(exchange.id);
-                let Some(change) = change.filter(|it| self.waits(now, it.replicas)) else {
+                let write = Write::Query(exchange.id);
+                let demand = tables.queries.demand_of(exchange.id);
+                let Some(demand) = demand.filter(|it| self.waits(now, *it)) else {
                     return write.report(now, tables, Verdict::Counts);
                 };
-                (write, change.replicas, tables.config.reply_timeout)
+                (write, demand, tables.config.reply_timeout)
             }
             _ => return debug_assert!(false, "only leases and queries write"),
         };

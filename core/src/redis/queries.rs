@@ -5,15 +5,16 @@ use super::node::withdraw;
 use super::query_hooks::QueryHooks;
 use crate::commands::QueryExchange;
 use crate::error::ConfigError;
-use crate::queries::{DataArgs, Queries, Query, QueryId};
+use crate::queries::{Queries, Query, QueryId};
 use crate::time::Tick;
 
-const HOOKS: QueryHooks = QueryHooks {
+pub(super) const HOOKS: QueryHooks = QueryHooks {
     submit_step: |client, now, id| {
-        client
-            .node
-            .submit_query_step(now, &mut client.tables, id, &[])
+        if !client.tables.defers(id, u32::MAX) {
+            (client.node).submit_query_step(now, &mut client.tables, id, &[]);
+        }
     },
+    end_writes: RedisClient::end_writes,
     handle_reply: QueryExchange::handle_or_hold,
     is_unanswered_change: Queries::is_unanswered_change,
     handle_no_reply: Queries::handle_no_reply,
@@ -64,24 +65,17 @@ impl RedisClient {
         Ok(id)
     }
 
-    pub(crate) fn query_count(&self) -> u64 {
-        self.tables.queries.last_id
-    }
-
-    pub(crate) fn start_data_step(&mut self, now: Tick, args: DataArgs) -> QueryId {
-        self.tables.query_hooks = &HOOKS;
-        self.tables.queries.start_data_step(now, args)
-    }
-
     /// Cancels a query. The client reports no result for it. A cancelled `ForceRelease` or
     /// `ReleaseByToken` query may still release the lock if the client has already started to send
     /// the command.
     pub fn cancel_query(&mut self, id: QueryId) {
         let (queries, mut withdraw) = self.queries_and_withdrawal();
         queries.cancel_query(id, withdraw(id));
+        drop(withdraw);
+        self.end_writes(self.tables.leases.now());
     }
 
-    fn close_queries(&mut self) {
+    pub(super) fn close_queries(&mut self) {
         let (queries, withdraw) = self.queries_and_withdrawal();
         queries.close(withdraw);
     }
@@ -89,10 +83,6 @@ impl RedisClient {
     fn handle_query_timeouts(&mut self, now: Tick) {
         let (queries, withdraw) = self.queries_and_withdrawal();
         queries.handle_timeout(now, withdraw);
-        // The driver comes here in each step, after the replies and before its commands.
-        while let Some(writer) = self.tables.queries.ended_writes.pop() {
-            self.tables.leases.end_write(now, writer);
-        }
     }
 
     /// Returns the queries, and a function that keeps a step from being sent. That function returns

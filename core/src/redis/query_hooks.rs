@@ -16,6 +16,7 @@ use crate::time::Tick;
 
 pub(super) struct QueryHooks {
     pub(super) submit_step: fn(&mut RedisClient, Tick, QueryId),
+    pub(super) end_writes: fn(&mut RedisClient, Tick),
     pub(super) handle_reply: fn(
         &Response<'_, QueryExchange>,
         Tick,
@@ -35,6 +36,7 @@ impl QueryHooks {
     /// Before the first query.
     pub(super) const UNUSED: QueryHooks = QueryHooks {
         submit_step: |_, _, _| {},
+        end_writes: |_, _| {},
         handle_reply: |_, _, _, _, _, _| {},
         is_unanswered_change: |_, _| false,
         handle_no_reply: |_, _, _, _| {},

@@ -9,15 +9,18 @@ use super::{ConnectionEvent, NodeAddress, RedisConfig};
 use crate::error::{ConnectionFault, Failure};
 use crate::lease::Lease;
 use crate::leases::LeaseTable;
-use crate::queries::Queries;
+use crate::queries::{Queries, QueryId};
 use crate::store::ErrorText;
 use crate::time::Tick;
 
 #[derive(Clone, Debug)]
-pub(super) struct Tables {
+pub(crate) struct Tables {
     pub(super) config: RedisConfig,
     /// A server gets no attempts until it has run for this long.
     pub(super) wait_after_restart: Option<Duration>,
+    /// Whether a requested `WAIT` is shortened for the sake of other locks. The runtimes have a
+    /// second connection instead.
+    pub(super) shortens_waits: bool,
     pub(super) leases: LeaseTable,
     pub(super) queries: Queries,
     pub(super) query_hooks: &'static QueryHooks,
@@ -33,8 +36,15 @@ impl Tables {
             queries: Queries::new(config.names.clone(), query_timeout),
             query_hooks: &QueryHooks::UNUSED,
             wait_after_restart: None,
+            shortens_waits: false,
             config,
         }
+    }
+
+    /// Returns whether a fenced write or a read has to wait before it is sent to this server.
+    pub(super) fn defers(&mut self, id: QueryId, server: u32) -> bool {
+        let timeout = || (self.config.reply_timeout).min(self.leases.shortest_reply_timeout());
+        self.queries.waits_for_room(id, server, timeout)
     }
 
     /// Whether the client needs a connection now.

@@ -25,7 +25,10 @@ if ARGV[3] then
   local order = redis.call('HGET', KEYS[3], 'order') or ''
   local fence, number = string.match(order, '(%d+):(%d+)')
   if fence == ARGV[1] and tonumber(number) > tonumber(ARGV[3]) then
-    return 1 -- The holder has already replaced this value.
+    -- The holder has already replaced this value. WAIT covers only the writes of its own
+    -- connection, so there must be one.
+    redis.call('HSET', KEYS[3], 'order', order)
+    return 1
   end
   redis.call('HSET', KEYS[3], 'order', ARGV[1] .. ':' .. ARGV[3])
 end

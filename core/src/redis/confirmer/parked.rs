@@ -4,7 +4,7 @@ use crate::commands::HeldWrite;
 use crate::error::{ConnectionFault, Failure};
 use crate::lease::OpKind;
 use crate::leases::{LeaseTable, Op};
-use crate::queries::{QueryId, QueryReply, QueryStep};
+use crate::queries::{QueryId, QueryStep};
 use crate::redis::tables::Tables;
 use crate::replicas::Demand;
 use crate::store::Reply;
@@ -22,7 +22,8 @@ pub(super) struct Parked {
 pub(super) enum Write {
     /// A grant, a renewal or a minimum hold.
     Lease(Op, HeldWrite),
-    Record(QueryId),
+    /// A record or a fenced write.
+    Query(QueryId),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +43,9 @@ impl Write {
                 let leases = &tables.leases;
                 leases.awaits_reply(op).then(|| leases.key(op.id))
             }
-            Write::Record(id) => match tables.queries.step(*id)? {
+            Write::Query(id) => match tables.queries.step(*id)? {
                 QueryStep::StoredResult(args) => Some(&args.key),
+                QueryStep::Data(args) => Some(args.routing_key()),
                 _ => None,
             },
         }
@@ -55,13 +57,11 @@ impl Write {
             (Write::Lease(op, held), _) => {
                 report_to_lease(now, &mut tables.leases, &op, held, verdict)
             }
-            (Write::Record(id), Verdict::Counts) => {
-                queries.handle_reply(now, id, QueryReply::ResultChanged(true))
-            }
-            (Write::Record(id), Verdict::Fails(failure, text)) => {
+            (Write::Query(id), Verdict::Counts) => queries.finish_write(id),
+            (Write::Query(id), Verdict::Fails(failure, text)) => {
                 queries.finish_with_error(id, failure, text)
             }
-            (Write::Record(id), Verdict::Unanswered(fault)) => {
+            (Write::Query(id), Verdict::Unanswered(fault)) => {
                 queries.handle_no_reply(id, true, fault)
             }
         }

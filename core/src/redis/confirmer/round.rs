@@ -73,6 +73,17 @@ impl Round {
         Some(self.due.remove(at))
     }
 
+    /// Gives the `WAIT` that was just taken its share of the time for which the round may block.
+    pub(super) fn shorten(&self, replicas: Replicas, tolerated_ms: u64) -> Replicas {
+        let left_ms = tolerated_ms.saturating_sub(self.block_us / 1_000);
+        let share_ms = left_ms / (1 + self.due.len() as u64);
+        Replicas {
+            // `WAIT` takes a timeout of zero to mean forever.
+            within_ms: share_ms.min(replicas.within_ms.into()).max(1) as u32,
+            ..replicas
+        }
+    }
+
     pub(super) fn handle_sent(&mut self, replicas: Replicas) {
         self.unanswered_count += 1;
         self.block_us += (u64::from(replicas.within_ms) + LATENESS_MS) * 1_000;

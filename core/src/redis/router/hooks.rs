@@ -16,6 +16,7 @@ pub(in crate::redis) struct RouterHooks {
     pub(in crate::redis) handle_timeout: fn(&mut Router, Tick, &mut Tables),
     pub(in crate::redis) withdraw: fn(&mut Router, Tick, &mut LeaseTable, &Op),
     pub(in crate::redis) withdraw_query: fn(&mut Router, QueryId) -> bool,
+    pub(in crate::redis) separates: fn(&Router, &[u8], &[u8]) -> bool,
     pub(in crate::redis) add_facts: fn(&Router, &mut StoreFacts),
     pub(in crate::redis) name_first_seed: fn(&Router, &mut Outage),
     pub(in crate::redis) set_credentials: fn(&mut Router, &Tables, Option<&str>, &str),
@@ -26,6 +27,7 @@ pub(super) const HOOKS: RouterHooks = RouterHooks {
     handle_timeout: Router::handle_timeout,
     withdraw: Router::withdraw,
     withdraw_query: Router::withdraw_query,
+    separates: Router::separates,
     add_facts: Router::add_facts,
     set_credentials: Router::set_credentials,
     name_first_seed: |router, outage| {

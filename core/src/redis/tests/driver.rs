@@ -5,13 +5,15 @@ use core::task::Poll;
 use std::collections::VecDeque;
 use std::vec::Vec;
 
+use super::HAS_SENTINEL;
+use super::sentinel::Sentinel;
 use super::server::{Server, take_command};
 use super::world::ms;
 use crate as tenure_core;
 use crate::lease::Cause;
 use crate::leases::LeaseId;
 use crate::queries::{Answer, Query};
-use crate::redis::ConnectionEvent;
+use crate::redis::{ConnectionEvent, NodeAddress, NodeId};
 use crate::replicas::Replicas;
 
 include!("../../driver/example.rs");
@@ -21,6 +23,7 @@ include!("../../driver/example.rs");
 struct Board {
     micros: u64,
     server: Server,
+    sentinel: Sentinel,
     unflushed: Vec<u8>,
     /// How many bytes `write` takes before it needs a flush.
     room: usize,
@@ -58,6 +61,7 @@ impl Board {
         Board {
             micros: WRAP - 600_000_000,
             server: Server::redis(),
+            sentinel: Sentinel::default(),
             unflushed: Vec::new(),
             room: usize::MAX,
             refuses_with_zero: false,
@@ -92,6 +96,7 @@ impl Board {
     fn sleep(&mut self, sleep: Sleep) {
         let refusal = Duration::from_micros(self.refuses_until.saturating_sub(self.micros));
         let span = match self.blocked_until.saturating_sub(self.micros) {
+            _ if !self.sentinel.replies.is_empty() => ms(0),
             _ if sleep.wants_write && !refusal.is_zero() => sleep.at_most.min(refusal),
             _ if sleep.wants_write || !(self.replies.is_empty() || self.holds_replies) => ms(0),
             _ if self.pending_reply.is_empty() => sleep.at_most,
@@ -122,6 +127,12 @@ impl Board {
 impl Host for Board {
     type Error = &'static str;
 
+    const ROUTES: bool = HAS_SENTINEL;
+
+    fn select(&mut self, node: Option<(NodeId, &NodeAddress)>) {
+        self.sentinel.is_selected = node.is_some_and(|(_, it)| &*it.host == "sentinel");
+    }
+
     fn uptime(&mut self) -> Duration {
         self.micros += self.micros_per_reading;
         Duration::from_micros(self.micros % WRAP)
@@ -133,6 +144,9 @@ impl Host for Board {
     }
 
     fn connect(&mut self) -> Poll<Result<(), Self::Error>> {
+        if self.sentinel.is_selected {
+            return Poll::Ready(Ok(()));
+        }
         assert!(!self.is_open);
         self.when_ready(|board| {
             board.is_open = !board.is_refusing;
@@ -141,6 +155,9 @@ impl Host for Board {
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> Poll<Result<usize, Self::Error>> {
+        if self.sentinel.is_selected {
+            return self.sentinel.read(buffer).map(Ok);
+        }
         assert!(self.is_open);
         if self.is_refusing {
             return Poll::Ready(Ok(0));
@@ -162,6 +179,9 @@ impl Host for Board {
     }
 
     fn write(&mut self, bytes: &[u8]) -> Poll<Result<usize, Self::Error>> {
+        if self.sentinel.is_selected {
+            return Poll::Ready(Ok(self.sentinel.write(bytes)));
+        }
         assert!(self.is_open);
         if self.waking_micros > 0 && self.micros > self.last_write_at + MODEM_SLEEPS_AFTER {
             self.refuses_until = self.micros + self.waking_micros;
@@ -181,6 +201,9 @@ impl Host for Board {
     }
 
     fn flush(&mut self) -> Poll<Result<(), Self::Error>> {
+        if self.sentinel.is_selected {
+            return Poll::Ready(Ok(()));
+        }
         if self.unflushed.is_empty() || self.is_in_handshake {
             return Poll::Ready(Ok(()));
         }
@@ -192,6 +215,9 @@ impl Host for Board {
     }
 
     fn abort(&mut self) {
+        if self.sentinel.is_selected {
+            return self.sentinel.replies.clear();
+        }
         self.unflushed.clear();
         self.commands.clear();
         self.pending_reply.clear();
@@ -205,7 +231,11 @@ impl Host for Board {
 
 fn driver() -> Driver<Board> {
     let names = Names::new("lock:", "me").unwrap();
-    Driver::new(Board::new(), RedisConfig::new(names))
+    let driver = Driver::new(Board::new(), RedisConfig::new(names));
+    match HAS_SENTINEL {
+        true => driver.with_routing(Sentinel::routing()),
+        false => driver,
+    }
 }
 
 fn request(driver: &mut Driver<Board>, wait: Wait, options: Options) -> LeaseId {
@@ -405,13 +435,21 @@ fn release_ends_a_request_that_has_no_lock_yet() {
     }
 }
 
+/// Returns the text for an attempt to connect that has failed with this error of the host.
+fn of_host(error: &str) -> std::string::String {
+    match HAS_SENTINEL {
+        true => std::format!("{error}; the sentinels announce db:6379, which cannot be reached"),
+        false => error.into(),
+    }
+}
+
 #[test]
 fn failure_has_the_text_of_the_connect_error() {
     let mut driver = driver();
     driver.host_mut().is_refusing = true;
     request(&mut driver, Wait::Now, Options::NONE);
     let events = events(&mut driver, 1_000);
-    assert_matches!(&events[..], [EventKind::Failed(it)] if it.text.as_deref() == Some("no cable"));
+    assert_matches!(&events[..], [EventKind::Failed(it)] if it.text.as_deref() == Some(&of_host("no cable")));
 }
 
 #[test]
@@ -545,7 +583,8 @@ fn validity_counts_from_the_first_byte_that_the_socket_takes() {
     steps(&mut driver, 8_000);
     driver.host_mut().refuses_until = 0;
     driver.host_mut().is_ready = false;
-    let first_byte_at = driver.now();
+    // Behind a sentinel, the 32 bytes of `INFO replication` go first.
+    let first_byte_at = driver.now() + Duration::from_micros(3_200) * HAS_SENTINEL.into();
     let [EventKind::Acquired { valid_until, .. }] = events(&mut driver, 1_000)[..] else {
         panic!("not acquired")
     };
@@ -605,7 +644,7 @@ fn events_have_the_text_of_a_read_error() {
             Step::Connection(ConnectionEvent::HostFailed(first)),
             Step::Connection(ConnectionEvent::Down(_)),
             Step::Connection(ConnectionEvent::ConnectFailed { text: Some(second), .. }),
-        ] if **first == *"bad record" && **first == **second);
+        ] if **first == *"bad record" && **second == *of_host(first));
 }
 
 /// Requests a lock of `lease_ms`, which `count` replicas must confirm. Zero means no replicas.

@@ -1,5 +1,6 @@
 //! Tests of the Redis client with a simulated server, and with invalid bytes.
 
+mod behind_sentinel;
 mod capabilities;
 mod clock;
 mod driver;
@@ -15,6 +16,7 @@ mod release_and_loss;
 mod replicas;
 mod rotation;
 mod rules;
+mod sentinel;
 mod server;
 mod server_checks;
 mod short_waits;
@@ -22,3 +24,6 @@ mod timeouts;
 mod wait_results;
 mod waiting;
 mod world;
+
+/// For the module `driver`.
+const HAS_SENTINEL: bool = false;

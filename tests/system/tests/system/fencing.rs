@@ -347,3 +347,42 @@ fn extension_keeps_the_counter_for_a_day_and_needs_only_the_rights_of_fences() -
         Ok(())
     })
 }
+
+#[test]
+fn held_lock_writes_until_it_ends_and_says_why_not() -> Outcome {
+    on_each_server(|server, _, client| {
+        let locks = tenure_blocking::connect(&server.url())?;
+        let lock = locks.request("a").fenced().lease(MINUTE).acquire()?;
+        let key = lock.data_key("total")?;
+        assert_eq!(lock.fenced_read(&key)?, None);
+        lock.fenced_write(&key, "42")?;
+        assert_eq!(lock.fenced_read(&key)?.as_deref(), Some(&b"42"[..]));
+        assert_eq!(locks.list("")?.names.len(), 1);
+
+        let later = locks
+            .request("b")
+            .fence_above(lock.fence().ok_or("no fence")?)
+            .acquire()?;
+        later.fenced_write("shared", "")?;
+        assert_matches!(
+            lock.fenced_write("shared", ""),
+            Err(Error::Misconfigured(_))
+        );
+        assert_matches!(
+            locks.acquire("c")?.fenced_write("c", ""),
+            Err(Error::Misconfigured(_))
+        );
+        let released = later.held();
+        later.release()?;
+        assert_eq!(released.fenced_write("shared", ""), Err(Error::NotHeld));
+        client.del("lock:a")?;
+        assert_matches!(lock.fenced_write(&key, "43"), Err(Error::Lost(_)));
+
+        let in_memory = tenure_blocking::memory().request("a").fenced().acquire()?;
+        assert_matches!(
+            in_memory.fenced_write("a", ""),
+            Err(Error::Misconfigured(_))
+        );
+        Ok(())
+    })
+}

@@ -44,6 +44,8 @@ impl Keys {
             let start = [fence, b":"].concat();
             let last = order.as_ref().and_then(|it| it.strip_prefix(&*start));
             if last.is_some_and(|last| number(last) > number(position)) {
+                // The script writes `order` again.
+                self.changes += 1;
                 return Ok(ServerReply::Int(1));
             }
             order = Some([&start[..], position].concat());

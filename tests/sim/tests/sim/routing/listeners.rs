@@ -71,14 +71,17 @@ fn announced_sentinels_that_are_away_or_watch_another_primary_delay_nothing() {
 
 #[test]
 fn sentinel_that_learns_the_name_late_still_lists_the_others() {
-    with_one_named(|it| async move {
-        it.sentinels[0].rename("other");
-        let client = it.world.client();
-        let locks = client.connect_lazily(&config(ONE_SENTINEL)).unwrap();
-        it.world.sleep(AT_ONCE).await;
-        it.sentinels[0].rename("main");
-        drop(locks.acquire("first").await.unwrap());
-        it.world.sleep(AT_ONCE).await;
+    behind_sentinels(|it| async move {
+        let (_, locks) = connect(&it.world, ONE_SENTINEL).await;
+        let _held = locks.acquire("first").await.unwrap();
+        let named = &it.sentinels[0];
+        named.server().stop();
+        named.rename("other");
+        named.server().start(false);
+        it.world.sleep(secs(3)).await;
+        named.rename("main");
+        named.report_others(&it.sentinels[1..]);
+        it.world.sleep(secs(30)).await;
 
         it.sentinels[2].begin_promotion("main");
         it.world.sleep(ms(10)).await;

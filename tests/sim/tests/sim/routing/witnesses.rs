@@ -210,7 +210,10 @@ fn replica_that_is_frozen_or_distant_fails_no_short_wait_and_delays_few() {
                 it.world.sleep(ms(100)).await;
             }
             assert!(held.unwrap().is_held());
-            assert!((1..40).contains(&count_of(&it.primary, b"WAIT")));
+            // `WAIT 0` delays nobody.
+            let blocks =
+                |it: &&tenure_sim::Executed| it.command[0] == b"WAIT" && it.command[1] != b"0";
+            assert!((1..40).contains(&it.primary.executed().iter().filter(blocks).count()));
         });
     }
 }
