@@ -58,7 +58,7 @@ async fn connect(
         if cfg!(windows) && !receiver.has_had_event() {
             return Poll::Pending;
         }
-        match socket.as_ref().map(SharedSocket::is_connected) {
+        match socket.as_ref().map(|it| it.raw.is_connected()) {
             Some(Ok(false)) => Poll::Pending,
             result => Poll::Ready(result.transpose()),
         }

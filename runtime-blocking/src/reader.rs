@@ -110,7 +110,7 @@ impl SocketWait<'_> {
         let Some(WaitTarget { socket, wake_flag }) = &self.target else {
             return false;
         };
-        match parker.wait_on(&**socket, wake_flag) {
+        match parker.wait_on(&socket.raw, wake_flag) {
             // Stop waiting at once, because the socket is closed only when the last thread that
             // waits on it drops it.
             _ if socket.is_unused() => false,

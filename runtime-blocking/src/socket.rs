@@ -1,17 +1,15 @@
 //! The socket, shared by the driver and the threads that wait on it.
 
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mio::Interest;
 use mio::net::TcpStream;
 #[cfg(unix)]
 use mio::net::UnixStream;
-use tenure_client::internal::dial;
-use tenure_client::system;
 
 use crate::driver_thread::Registration;
+use crate::raw_socket::{INTEREST, RawSocket};
 #[cfg(unix)]
 use crate::wake_flag::WakeFlags;
 
@@ -20,7 +18,7 @@ use crate::wake_flag::WakeFlags;
 /// owns the wake flags of these threads.
 #[derive(Debug)]
 pub(crate) struct SharedSocket {
-    kind: SocketKind,
+    pub(crate) raw: RawSocket,
     #[cfg(unix)]
     wake_flags: WakeFlags,
     /// Whether the client no longer uses the connection.
@@ -31,20 +29,13 @@ pub(crate) struct SharedSocket {
     pub(crate) is_writable: AtomicBool,
 }
 
-#[derive(Debug)]
-enum SocketKind {
-    Tcp(TcpStream),
-    #[cfg(unix)]
-    Unix(UnixStream),
-}
-
 impl SharedSocket {
     /// Starts to connect. The driver's poller watches the socket.
     pub(crate) fn connect(
         address: SocketAddr,
         registration: &Registration,
     ) -> io::Result<SharedSocket> {
-        SharedSocket::register(SocketKind::Tcp(TcpStream::connect(address)?), registration)
+        SharedSocket::register(RawSocket::Tcp(TcpStream::connect(address)?), registration)
     }
 
     #[cfg(unix)]
@@ -52,17 +43,14 @@ impl SharedSocket {
         path: &std::path::Path,
         registration: &Registration,
     ) -> io::Result<SharedSocket> {
-        SharedSocket::register(SocketKind::Unix(UnixStream::connect(path)?), registration)
+        SharedSocket::register(RawSocket::Unix(UnixStream::connect(path)?), registration)
     }
 
-    fn register(mut kind: SocketKind, registration: &Registration) -> io::Result<SharedSocket> {
-        registration.change_poller(|registry, token| match &mut kind {
-            SocketKind::Tcp(stream) => registry.register(stream, token, INTEREST),
-            #[cfg(unix)]
-            SocketKind::Unix(stream) => registry.register(stream, token, INTEREST),
-        })?;
+    fn register(mut raw: RawSocket, registration: &Registration) -> io::Result<SharedSocket> {
+        registration
+            .change_poller(|registry, token| registry.register(raw.source(), token, INTEREST))?;
         Ok(SharedSocket {
-            kind,
+            raw,
             #[cfg(unix)]
             wake_flags: WakeFlags::default(),
             is_unused: AtomicBool::new(false),
@@ -73,34 +61,9 @@ impl SharedSocket {
 
     /// Makes the driver's poller report the events of this socket to another connection.
     pub(crate) fn move_to(&mut self, registration: &Registration) -> io::Result<()> {
-        registration.change_poller(|registry, token| match &mut self.kind {
-            SocketKind::Tcp(stream) => registry.reregister(stream, token, INTEREST),
-            #[cfg(unix)]
-            SocketKind::Unix(stream) => registry.reregister(stream, token, INTEREST),
+        registration.change_poller(|registry, token| {
+            registry.reregister(self.raw.source(), token, INTEREST)
         })
-    }
-
-    /// Returns whether the socket is connected. On Windows, call this only after its first event.
-    ///
-    /// # Errors
-    /// The attempt to connect has failed.
-    pub(crate) fn is_connected(&self) -> io::Result<bool> {
-        // Ask for the error last. After a refusal, `peer_addr` says only EINVAL on macOS.
-        let (peer, error) = match &self.kind {
-            SocketKind::Tcp(stream) => (stream.peer_addr().map(drop), stream.take_error()?),
-            #[cfg(unix)]
-            SocketKind::Unix(stream) => (stream.peer_addr().map(drop), stream.take_error()?),
-        };
-        match (error, peer) {
-            (Some(error), _) => Err(error),
-            (None, Ok(())) => match &self.kind {
-                SocketKind::Tcp(stream) => dial::set_options(stream).map(|()| true),
-                #[cfg(unix)]
-                SocketKind::Unix(_) => Ok(true),
-            },
-            (None, Err(error)) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
-            (None, Err(error)) => Err(error),
-        }
     }
 
     /// Adds the socket to the driver's poller, or removes it. After it is added again, the poller
@@ -116,7 +79,7 @@ impl SharedSocket {
             if self.is_watched.swap(watched, Ordering::AcqRel) == watched {
                 return;
             }
-            let fd = self.as_fd().as_raw_fd();
+            let fd = self.raw.as_fd().as_raw_fd();
             // This fails only if memory runs out. Then the driver notices events when its timer
             // fires.
             let _ = registration.change_poller(|registry, token| {
@@ -152,49 +115,5 @@ impl SharedSocket {
     /// Records that the poller has reported the socket as writable.
     pub(crate) fn set_writable(&self) {
         self.is_writable.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn read(&self, bytes: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = match &self.kind {
-                SocketKind::Tcp(stream) => (&mut &*stream).read(bytes),
-                #[cfg(unix)]
-                SocketKind::Unix(stream) => (&mut &*stream).read(bytes),
-            };
-            match read {
-                // A signal interrupted the read.
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => return read,
-            }
-        }
-    }
-
-    pub(crate) fn write(&self, bytes: &[u8]) -> io::Result<usize> {
-        match &self.kind {
-            SocketKind::Tcp(stream) => (&mut &*stream).write(bytes),
-            #[cfg(unix)]
-            SocketKind::Unix(stream) => (&mut &*stream).write(bytes),
-        }
-    }
-
-    /// Resets a TCP connection instead of closing it gracefully.
-    pub(crate) fn abort(&self) {
-        match &self.kind {
-            SocketKind::Tcp(stream) => system::reset_connection(stream),
-            #[cfg(unix)]
-            SocketKind::Unix(_) => {}
-        }
-    }
-}
-
-const INTEREST: Interest = Interest::READABLE.add(Interest::WRITABLE);
-
-#[cfg(unix)]
-impl std::os::fd::AsFd for SharedSocket {
-    fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
-        match &self.kind {
-            SocketKind::Tcp(stream) => stream.as_fd(),
-            SocketKind::Unix(stream) => stream.as_fd(),
-        }
     }
 }

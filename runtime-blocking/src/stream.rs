@@ -39,14 +39,14 @@ impl Drop for BlockingStream {
 
 impl Stream for BlockingStream {
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
-        match self.socket.read(bytes) {
+        match self.socket.raw.read(bytes) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait(cx),
             read => Poll::Ready(read),
         }
     }
 
     fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        self.socket.read(bytes)
+        self.socket.raw.read(bytes)
     }
 
     fn can_read_without_runtime(&self) -> bool {
@@ -55,13 +55,13 @@ impl Stream for BlockingStream {
 
     fn try_write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let would_block = |written: &io::Result<usize>| matches!(written, Err(error) if error.kind() == io::ErrorKind::WouldBlock);
-        let written = self.socket.write(bytes);
+        let written = self.socket.raw.write(bytes);
         if !would_block(&written) {
             return written;
         }
         // Clear the flag, then try again, so that an event that arrives in between is not lost.
         self.socket.is_writable.store(false, Ordering::Release);
-        let written = self.socket.write(bytes);
+        let written = self.socket.raw.write(bytes);
         if !would_block(&written) {
             self.socket.set_writable();
         }
@@ -77,6 +77,6 @@ impl Stream for BlockingStream {
     }
 
     fn abort(self) {
-        self.socket.abort();
+        self.socket.raw.abort();
     }
 }
