@@ -21,6 +21,7 @@ pub(crate) mod scripts;
 pub(crate) mod sentinel;
 pub(crate) mod tracking;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use redis_protocol::resp2;
@@ -74,8 +75,8 @@ pub struct Server {
     pub(crate) started: Tick,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) role: Role,
-    /// The longest lease for which a client has asked.
-    pub(crate) longest_lease_ms: Option<u64>,
+    /// The shortest lease for which a client has asked, for each key. `None` if nobody needs that.
+    pub(crate) leases_ms: Option<BTreeMap<Vec<u8>, u64>>,
 }
 
 pub(crate) enum Role {
@@ -128,12 +129,15 @@ pub struct Executed {
 impl Server {
     /// Notes the argument of a command that has the lease in milliseconds.
     fn note_lease(&mut self, key: Option<&Vec<u8>>, ms: Option<&Vec<u8>>) {
-        // The user does not choose the lease of these.
-        if key.is_some_and(|key| tenure_client::internal::is_history_lock(key)) {
+        let (Some(leases), Some(key)) = (&mut self.leases_ms, key) else {
             return;
-        }
+        };
         let ms = ms.and_then(|ms| str::from_utf8(ms).ok()?.parse().ok());
-        self.longest_lease_ms = self.longest_lease_ms.max(ms);
+        // The user does not choose the lease of these.
+        if let Some(ms) = ms.filter(|_| !tenure_client::internal::is_history_lock(key)) {
+            let shortest = leases.entry(key.clone()).or_insert(ms);
+            *shortest = ms.min(*shortest);
+        }
     }
 
     /// Creates a primary without keys.
@@ -141,7 +145,7 @@ impl Server {
         Server {
             server_model,
             keys: Keys::default(),
-            longest_lease_ms: None,
+            leases_ms: None,
             clock,
             server_mode: ServerMode::Normal,
             frozen: false,

@@ -3,6 +3,7 @@
 //! One seed can be empty by chance, so the seeds of one check are judged together.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use super::timeline::chosen_seed;
 use super::trial::is_trial;
@@ -17,6 +18,8 @@ thread_local! {
 pub(crate) enum Evidence {
     NoLock,
     InstantWork,
+    /// The longest lease of the service, and that of the test.
+    LongLease(Duration, Duration),
     Enough,
 }
 
@@ -43,6 +46,10 @@ impl Evidence {
                 "no work under a lock took simulated time, so no fault could hit it. Let each mock \
                  call `sleep`, or `spend` in a loop: threads and files take no such time. Keep each \
                  guard until its work ends. If the work is truly instant, call `FaultTest::instant_work`"
+            ),
+            Evidence::LongLease(longest, lease) => panic!(
+                "the faults are too short for the service's lease of {longest:?}. Pass that lease \
+                 to `FaultTest::new`, or let the service use {lease:?}"
             ),
             Evidence::Enough => {}
         }

@@ -8,7 +8,7 @@ use tenure_core::time::Tick;
 use super::encode::{encode, encode_push};
 use super::keys::ServerModel;
 use super::tracking::Push;
-use super::{Server, ServerMode};
+use super::{Role, Server, ServerMode};
 use crate::clock::MachineClock;
 
 /// A standalone simulated server. It executes commands and returns the bytes that each connection
@@ -111,6 +111,9 @@ impl FakeServer {
     pub fn close(&mut self, connection: usize) {
         self.connections.remove(&connection);
         self.server.keys.tracking.turn_off(connection);
+        if let Role::Sentinel(state) = &mut self.server.role {
+            state.subscribers.retain(|(id, _)| *id != connection);
+        }
     }
 
     /// Removes expired keys and sends their notifications. Real servers do this ten times per

@@ -22,6 +22,26 @@ pub(crate) struct Replica {
     pub(crate) stream: VecDeque<(Tick, u64, Entries)>,
 }
 
+impl Replica {
+    /// Puts the keys after a change on their way. Returns when they arrive.
+    pub(crate) fn send(&mut self, now: Tick, changes: u64, entries: Entries) -> Tick {
+        let last = self.stream.back().map_or(now, |(tick, ..)| *tick);
+        let tick = (now + self.lag).max(last);
+        self.stream.push_back((tick, changes, entries));
+        tick
+    }
+
+    /// Applies the changes that have arrived.
+    pub(crate) fn receive(&mut self, now: Tick) {
+        let arrived = |(tick, ..): &mut (Tick, u64, Entries)| *tick <= now;
+        while !self.frozen
+            && let Some((_, changes, entries)) = self.stream.pop_front_if(arrived)
+        {
+            self.received = (changes, entries);
+        }
+    }
+}
+
 /// A `WAIT` or `WAITAOF` that blocks its connection.
 #[derive(Debug)]
 pub(crate) struct ReplicaWait {

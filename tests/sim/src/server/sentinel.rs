@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::keys::ServerReply;
 use super::{Role, Server};
 
-pub(crate) const CHANNEL: &str = "+switch-master";
-pub(crate) const ELECTIONS: &str = "+elected-leader";
+const CHANNEL: &str = "+switch-master";
+const ELECTIONS: &str = "+elected-leader";
 
 /// What a sentinel knows, and who listens to it.
 pub(crate) struct SentinelState {
@@ -22,6 +22,55 @@ pub(crate) struct SentinelState {
     pub(crate) others: Vec<String>,
     /// Each connection with each of its channels.
     pub(crate) subscribers: BTreeSet<(usize, Vec<u8>)>,
+}
+
+/// A message that a sentinel publishes.
+pub(crate) struct Announcement {
+    /// The connections that have subscribed to it.
+    pub(crate) listeners: Vec<usize>,
+    pub(crate) message: ServerReply,
+}
+
+impl SentinelState {
+    /// Knows the host `primary` under `name`, in epoch 0.
+    pub(crate) fn new(name: &str, primary: String) -> SentinelState {
+        SentinelState {
+            name: name.to_owned(),
+            primary,
+            epoch: 0,
+            hides_epoch: false,
+            replica_count: 0,
+            is_promoting: false,
+            hears_primary: true,
+            calls_primary_down: false,
+            others: Vec::new(),
+            subscribers: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn begin_promotion(&mut self, name: &str) -> Announcement {
+        self.is_promoting |= self.name == name;
+        self.publish(ELECTIONS, &format!("master {name} {} 6379", self.primary))
+    }
+
+    pub(crate) fn announce(&mut self, epoch: u64, primary: String) -> Announcement {
+        let text = format!("{} {} 6379 {primary} 6379", self.name, self.primary);
+        (self.epoch, self.primary) = (epoch, primary);
+        (self.is_promoting, self.hears_primary) = (false, true);
+        self.calls_primary_down = false;
+        self.publish(CHANNEL, &text)
+    }
+
+    fn publish(&self, channel: &str, text: &str) -> Announcement {
+        let listeners = self
+            .subscribers
+            .iter()
+            .filter(|it| it.1 == channel.as_bytes());
+        Announcement {
+            listeners: listeners.map(|it| it.0).collect(),
+            message: ServerReply::Push(["message", channel, text].map(bulk).into()),
+        }
+    }
 }
 
 impl Server {
@@ -98,6 +147,6 @@ impl Server {
     }
 }
 
-pub(crate) fn bulk(text: &str) -> ServerReply {
+fn bulk(text: &str) -> ServerReply {
     ServerReply::Bulk(text.as_bytes().to_vec())
 }

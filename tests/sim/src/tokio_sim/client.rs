@@ -1,5 +1,6 @@
 //! Creates the clients of a replica.
 
+use tenure_client::internal::has_sentinels;
 use tenure_client::runtime::connect_with;
 use tenure_client::{Config, Error, Locks};
 use tokio::runtime::Handle;
@@ -23,7 +24,7 @@ impl Replica {
     }
 
     /// Like [`locks`](Replica::locks), with settings. Every `redis://` URL leads to the simulated
-    /// server. With [`Config::in_memory`], the client has its own store, and follows the seed too.
+    /// server, and every `redis+sentinel://` URL to its sentinels. With [`Config::in_memory`], the client has its own store, and follows the seed too.
     ///
     /// # Errors
     /// Fails if `config` is invalid, or names a file or a database.
@@ -43,7 +44,9 @@ impl Replica {
             .observe(observer)
             .observe(LongHolds(self.sim.clone()));
         self.sim.timeline.note_use_of_tokio();
-        let (locks, driver) = connect_with(ReplicaRuntime::new(self.clone()), &config)?;
+        let mut runtime = ReplicaRuntime::new(self.clone());
+        runtime.has_sentinels = has_sentinels(&config);
+        let (locks, driver) = connect_with(runtime, &config)?;
         #[cfg(feature = "turmoil")]
         let driver = super::on_turmoil::detect_crash(self.gate(), driver);
         tokio::spawn(self.run(driver));

@@ -81,7 +81,10 @@ impl Replica {
     /// Takes the next step of a deploy. Returns whether the replica is to start again.
     pub(super) fn continue_deploy(&self, lease: Duration, may_keep_locks: bool) -> bool {
         let now = self.sim.now();
-        let last_server_fault = self.sim.state().last_server_fault;
+        let state = self.sim.state();
+        let is_faulty = state.sentinels.is_switching || state.errors.is_on;
+        let last_server_fault = is_faulty.then_some(now).or(state.last_server_fault);
+        drop(state);
         let mut faults = self.faults();
         match faults.deploy {
             Deploy::Drains(since) if now >= since + GRACE * lease => {
@@ -105,7 +108,8 @@ impl Replica {
                 let sent = sent.take();
                 faults.deploy = Deploy::Unaware;
                 drop(faults);
-                if let Some(key) = sent.and_then(|sent| self.key_held_by(&sent)) {
+                if let Some(key) = sent.and_then(|sent| self.keys_held_by(&sent).into_iter().next())
+                {
                     self.record_defect(&format!(
                         "has stopped without a drain: the server still has its lock `{}`. Release each \
                          lock, and go on until `is_idle` or the end of `close`. If it abandons the lock \
@@ -119,15 +123,15 @@ impl Replica {
         }
     }
 
-    pub(super) fn holds_a_lock(&self) -> bool {
+    pub(super) fn held_keys(&self) -> Vec<Vec<u8>> {
         let sent = take(&mut self.faults().sent);
-        let key = self.key_held_by(&sent);
+        let keys = self.keys_held_by(&sent);
         self.faults().sent = sent;
-        key.is_some()
+        keys
     }
 
-    /// Returns a lock with a token whose secret is in `sent`. A minimum hold is meant to stay.
-    fn key_held_by(&self, sent: &[u8]) -> Option<Vec<u8>> {
+    /// Returns the locks with a token whose secret is in `sent`. A minimum hold is meant to stay.
+    fn keys_held_by(&self, sent: &[u8]) -> Vec<Vec<u8>> {
         let is_own = |token: &Vec<u8>| {
             let is_lease =
                 Token::parse(token).is_some_and(|it| it.kind != TokenKind::MinHoldPlaceholder);
@@ -138,12 +142,12 @@ impl Replica {
             secret.is_some_and(|secret| sent.windows(secret.len()).any(|part| part == secret))
         };
         let state = self.sim.state();
-        let mut entries = state.server.server.keys.entries().iter();
-        let held = entries.find(|(_, entry)| match &entry.stored {
+        let entries = state.server.server.keys.entries().iter();
+        let held = entries.filter(|(_, entry)| match &entry.stored {
             KeyValue::Text(token) => is_own(token),
             KeyValue::Sorted(scores) => scores.keys().any(is_own),
             _ => false,
         });
-        held.map(|(key, _)| key.clone())
+        held.map(|(key, _)| key.clone()).collect()
     }
 }

@@ -3,6 +3,7 @@
 use tenure_core::time::Tick;
 
 use super::TokioSim;
+use crate::FakeServer;
 use crate::server::Server;
 use crate::server::keys::Entries;
 
@@ -31,7 +32,7 @@ impl TokioSim {
     pub fn stop_replication(&self) {
         self.log_server_fault("stops replicating");
         self.change_server(|fake| {
-            update_replica(&mut fake.server);
+            update_replicas(fake);
             set_frozen(&mut fake.server, true);
         });
     }
@@ -51,8 +52,8 @@ impl TokioSim {
     pub fn fail_over(&self) {
         self.log_server_fault("fails over to its replica");
         self.change_server(|fake| {
+            update_replicas(fake);
             let server = &mut fake.server;
-            update_replica(server);
             let entries = server.replicas.first().map(|it| it.received.1.clone());
             server.restart(Tick::ZERO, entries.unwrap_or_default());
             set_frozen(server, false);
@@ -60,11 +61,28 @@ impl TokioSim {
     }
 }
 
-/// Copies the keys to the replica, unless replication has stopped. The replica has no lag, so it is
-/// enough to do this before reading it.
-pub(super) fn update_replica(server: &mut Server) {
-    if !server.replicas.iter().any(|replica| replica.frozen) {
-        server.resync();
+/// Sends the keys after a change to the replicas that lag.
+pub(super) fn replicate(fake: &mut FakeServer) {
+    let keys = &fake.server.keys;
+    for replica in fake
+        .server
+        .replicas
+        .iter_mut()
+        .filter(|it| !it.lag.is_zero())
+    {
+        replica.receive(fake.now);
+        replica.send(fake.now, keys.changes, keys.entries().clone());
+    }
+}
+
+/// Gives the replicas what has reached them. Call this before reading them.
+pub(super) fn update_replicas(fake: &mut FakeServer) {
+    let keys = &fake.server.keys;
+    for replica in &mut fake.server.replicas {
+        if replica.lag.is_zero() && !replica.frozen {
+            replica.received = (keys.changes, keys.entries().clone());
+        }
+        replica.receive(fake.now);
     }
 }
 

@@ -1,9 +1,12 @@
 //! Chooses the faults of a [`FaultTest`](super::FaultTest). They never depend on the service.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use tenure_core::rng::Rng;
 
+use super::process::STEP;
+use super::sentinels::{self, Switch};
 use crate::seeds::trial::occurs;
 
 /// The replicas of the service.
@@ -21,6 +24,13 @@ const CALM_END: u32 = 5;
 pub(super) const GRACE: u32 = 3;
 /// Deploys have their own random numbers, so that they move no other fault.
 const DEPLOY_STREAM: u64 = u64::from_be_bytes(*b"deploys ");
+/// So have the failovers of sentinels, and the times with errors.
+const SWITCH_STREAM: u64 = u64::from_be_bytes(*b"switches");
+const ERROR_STREAM: u64 = u64::from_be_bytes(*b"mishaps ");
+/// Turns grow with the lease, up to `MAX_STEP`, because each one costs real time.
+const STEPS_PER_LEASE: u32 = 30;
+/// A round trip takes one turn, and has to stay far below the timeouts of a client.
+const MAX_STEP: Duration = Duration::from_millis(100);
 /// An armed pause begins at one of this many next timers of its replica.
 const MAX_TIMERS: u64 = 8;
 
@@ -37,6 +47,9 @@ pub(super) enum Action {
     RestartServer,
     StopReplication,
     FailOver,
+    Switch(Switch),
+    /// Sets whether the server answers some commands with errors.
+    Errors(bool),
     /// Tells a replica to stop, in the deploy with this number.
     Stop(&'static str, usize),
     End,
@@ -49,6 +62,8 @@ pub(super) struct FaultPlan {
     pub(super) duration: Duration,
     pub(super) has_restarts: bool,
     pub(super) has_failovers: bool,
+    pub(super) has_sentinels: bool,
+    pub(super) has_errors: bool,
 }
 
 impl FaultPlan {
@@ -56,13 +71,28 @@ impl FaultPlan {
         self.duration + CALM_END * self.lease
     }
 
+    /// Returns the length of a turn.
+    pub(super) fn step(&self) -> Duration {
+        (self.lease / STEPS_PER_LEASE).clamp(STEP, MAX_STEP)
+    }
+
     /// Returns the actions of this seed in the order of their times.
     pub(super) fn actions(&self, seed: u64) -> Vec<(Duration, Action)> {
         let mut rng = Rng::new(seed ^ PLAN_STREAM);
         let mut actions = vec![(self.end(), Action::End)];
+        let mut quiet = Vec::new();
+        if self.has_sentinels {
+            quiet = self.add_switches(seed, &mut actions);
+        }
+        let is_allowed = |span: Range<Duration>| {
+            (quiet.iter()).all(|it: &Range<_>| span.end < it.start || it.end < span.start)
+        };
         // Each replica has its own sequence, so faults also overlap.
         for name in NAMES {
-            self.add_replica_faults(name, &mut rng, &mut actions);
+            self.add_replica_faults(name, &mut rng, is_allowed, &mut actions);
+        }
+        if self.has_errors {
+            self.add_errors(seed, is_allowed, &mut actions);
         }
         if self.has_restarts || self.has_failovers {
             self.add_server_faults(&mut rng, &mut actions);
@@ -90,6 +120,7 @@ impl FaultPlan {
         &self,
         name: &'static str,
         rng: &mut Rng,
+        is_allowed: impl Fn(Range<Duration>) -> bool,
         actions: &mut Vec<(Duration, Action)>,
     ) {
         let mut previous_end = Duration::ZERO;
@@ -125,11 +156,93 @@ impl FaultPlan {
             };
 
             let until = steps[steps.len() - 1].0.as_secs_f64();
-            if occurs(start, format!("{name} {what} until {until:.3} s")) {
+            if is_allowed(steps[0].0..end)
+                && occurs(start, format!("{name} {what} until {until:.3} s"))
+            {
                 actions.extend(steps);
             }
             previous_end = end;
             start = end + rng.duration_up_to(MAX_GAP * self.lease);
+        }
+    }
+
+    /// Adds planned failovers, kills and partitions in turn. Returns the times in which no other fault
+    /// may occur: a client that misses a planned failover can lose writes without any mistake.
+    fn add_switches(
+        &self,
+        seed: u64,
+        actions: &mut Vec<(Duration, Action)>,
+    ) -> Vec<Range<Duration>> {
+        use Switch::{Announce, Elect, Isolate, Kill, Promote, Retire};
+
+        let (lease, second) = (self.lease, Duration::from_secs(1));
+        let mut rng = Rng::new(seed ^ SWITCH_STREAM);
+        let mut quiet = Vec::new();
+        let mut end = Duration::ZERO;
+        for kind in rng.next_u64() % 3.. {
+            // A client needs up to a second to connect again.
+            let recovery = lease.max(2 * second);
+            let start = end + recovery + rng.duration_up_to(MAX_GAP * lease);
+            let choice = rng.next_u64() as usize;
+            let (what, first, promotion, announcement);
+            if kind % 3 == 0 {
+                (what, first) = (
+                    "has a planned failover".to_owned(),
+                    Elect(choice % sentinels::COUNT),
+                );
+                promotion = start + 4 * self.step();
+                announcement = promotion + second.min(lease / 3);
+                end = announcement + 2 * lease;
+            } else {
+                let name = NAMES[choice % NAMES.len()];
+                (what, first) = match kind % 3 {
+                    1 => ("is killed".to_owned(), Kill),
+                    _ => (format!("is cut off with {name}"), Isolate(name)),
+                };
+                promotion = start + rng.duration_up_to(2 * lease);
+                announcement = promotion;
+                end = announcement + rng.duration_up_to(2 * lease);
+            }
+            if end > self.duration {
+                break;
+            }
+            if kind % 3 == 0 {
+                quiet.push(start - recovery..announcement + lease);
+            }
+            if occurs(
+                start,
+                format!("the primary {what}, until {:.3} s", end.as_secs_f64()),
+            ) {
+                let steps = [
+                    (start, first),
+                    (promotion, Promote),
+                    (announcement, Announce),
+                    (end, Retire),
+                ];
+                actions.extend(steps.map(|(time, step)| (time, Action::Switch(step))));
+            }
+        }
+        quiet
+    }
+
+    fn add_errors(
+        &self,
+        seed: u64,
+        is_allowed: impl Fn(Range<Duration>) -> bool,
+        actions: &mut Vec<(Duration, Action)>,
+    ) {
+        let mut rng = Rng::new(seed ^ ERROR_STREAM);
+        let mut end = Duration::ZERO;
+        loop {
+            let start = end + rng.duration_up_to(MAX_GAP * self.lease);
+            end = start + rng.duration_up_to(MAX_FAULT * self.lease);
+            if end > self.duration {
+                return;
+            }
+            let what = format!("the server has errors until {:.3} s", end.as_secs_f64());
+            if is_allowed(start..end) && occurs(start, what) {
+                actions.extend([(start, Action::Errors(true)), (end, Action::Errors(false))]);
+            }
         }
     }
 

@@ -14,6 +14,12 @@ pub(super) struct Run<'a> {
 
 impl Run<'_> {
     pub(super) fn new<'a>(test: &'a FaultTest, sim: &TokioSim, seed: u64) -> Run<'a> {
+        let mut state = sim.state();
+        state.verdict = test.verdict.clone();
+        state.exposure.lease = Some(test.plan.lease);
+        if test.plan.has_sentinels {
+            state.add_lagging_replicas();
+        }
         Run {
             test,
             sim: sim.clone(),
@@ -38,6 +44,15 @@ impl Run<'_> {
             Action::RestartServer => sim.restart_server_without_data(),
             Action::StopReplication => sim.stop_replication(),
             Action::FailOver => sim.fail_over(),
+            Action::Switch(step) => sim.switch(step),
+            Action::Errors(is_on) => {
+                sim.state().errors.is_on = is_on;
+                sim.log_server_fault(if is_on {
+                    "begins to have errors"
+                } else {
+                    "has no more errors"
+                });
+            }
             Action::Stop(name, number) => return self.deploy(&sim.replica(name), number),
             Action::End => return,
         }

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use turmoil::net::{TcpListener, TcpStream};
 
 use super::replica::Gate;
+use super::sentinels::Place;
 use super::{EPOCH, Network, Replica, TokioSim};
 
 const HOST: &str = "redis";
@@ -50,7 +51,7 @@ impl TokioSim {
             }
             if let Ok(accepted) = timeout(CHECK_INTERVAL, listener.accept()).await {
                 // Unlike other tasks, local ones are dropped in a fixed order at a crash.
-                tokio::task::spawn_local(self.clone().accept(accepted?.0));
+                tokio::task::spawn_local(self.clone().accept(Place::Primary(0), accepted?.0));
             }
         }
     }

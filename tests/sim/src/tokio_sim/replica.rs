@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::TokioSim;
 use super::current::AsReplica;
 use super::deploys::Deploy;
+use super::sentinels::Place;
 
 /// One process of a service, which a test can crash, pause and cut off. Cheap to clone.
 ///
@@ -261,10 +262,11 @@ impl Gate {
         }
     }
 
-    /// Waits until bytes can travel between the replica and the server.
-    pub(super) fn poll_link(&self, cx: &Context<'_>) -> Poll<()> {
+    /// Waits until bytes can travel between the replica and `place`.
+    pub(super) fn poll_link(&self, place: Place, cx: &Context<'_>) -> Poll<()> {
         // The driver can still be in the poll in which an observer or its work has caused a crash.
-        if self.has_crashed() || self.watch(cx).is_cut_off {
+        let is_cut_off = self.has_crashed() || self.watch(cx).is_cut_off;
+        if is_cut_off || (self.replica.sim.state().sentinels).separates(&self.replica.name, place) {
             Poll::Pending
         } else {
             Poll::Ready(())

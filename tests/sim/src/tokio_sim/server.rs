@@ -8,11 +8,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 use super::TokioSim;
-use super::failover::update_replica;
+use super::failover::{replicate, update_replicas};
 use super::runtime::Socket;
+use super::sentinels::Place;
+use super::server_errors::Mishap;
 use crate::FakeServer;
-use crate::server::Server;
 use crate::server::replicas::ReplicaWait;
+use crate::server::{Role, Server};
 
 /// What the server knows about one connection.
 struct Session {
@@ -24,8 +26,18 @@ struct Session {
 }
 
 impl Session {
-    fn execute(&mut self, fake: &mut FakeServer, words: Vec<Vec<u8>>) {
+    fn execute(&mut self, fake: &mut FakeServer, words: Vec<Vec<u8>>, mishap: Option<Mishap>) {
         debug_assert!(self.wait.is_none());
+        // The URL of the service can have any name for the primary.
+        if let (Role::Sentinel(state), [command, _, name]) = (&mut fake.server.role, &words[..])
+            && command == b"SENTINEL"
+        {
+            state.name = String::from_utf8_lossy(name).into();
+        }
+        let mode = fake.server.server_mode;
+        if let Some(Mishap::Refusal(refusing)) = mishap {
+            fake.server.server_mode = refusing;
+        }
         let changes_before = fake.server.keys.changes;
         match fake
             .server
@@ -34,15 +46,17 @@ impl Session {
             Some(Ok(wait)) => self.wait = Some(wait),
             _ => fake.send(self.id, &words),
         }
+        fake.server.server_mode = mode;
         if fake.server.keys.changes != changes_before {
             self.last_change = fake.server.keys.changes;
+            replicate(fake);
         }
     }
 
     /// Replies to a `WAIT` that is over. Returns whether the connection can take the next command.
     fn end_wait(&mut self, fake: &mut FakeServer) -> bool {
         if let Some(wait) = &self.wait {
-            update_replica(&mut fake.server);
+            update_replicas(fake);
             let Some(reply) = wait.reply(&fake.server, fake.now) else {
                 return false;
             };
@@ -52,9 +66,11 @@ impl Session {
         true
     }
 
-    /// Returns the time until the timeout of the `WAIT`, if there is one.
+    /// Returns the time until the `WAIT` may be over, if there is one.
     fn time_left(&self, fake: &FakeServer) -> Option<Duration> {
-        let until = self.wait.as_ref()?.until();
+        let replicas = fake.server.replicas.iter().filter(|it| !it.frozen);
+        let arrivals = replicas.filter_map(|it| Some(it.stream.front()?.0));
+        let until = arrivals.fold(self.wait.as_ref()?.until(), Tick::min);
         (until != Tick::MAX).then(|| until.saturating_since(fake.now))
     }
 }
@@ -90,50 +106,78 @@ impl TokioSim {
         self.timeline.note_fault(now, "the server", what);
     }
 
-    /// Serves `socket` until the client is gone, or the server restarts.
-    pub(super) async fn accept(self, socket: impl Socket) {
+    /// Fails if nothing runs at `place`.
+    fn with_server_at<T>(
+        &self,
+        place: Place,
+        act: impl FnOnce(&mut FakeServer) -> T,
+    ) -> io::Result<T> {
+        let result = self.state().server_at(place).map(act);
+        result.ok_or(io::ErrorKind::ConnectionReset.into())
+    }
+
+    fn change_server_at(
+        &self,
+        place: Place,
+        change: impl FnOnce(&mut FakeServer),
+    ) -> io::Result<()> {
+        self.now();
+        let result = self.with_server_at(place, change);
+        self.server_changed.notify_waiters();
+        result
+    }
+
+    /// Serves `socket` until the client or the server is gone, or the server restarts.
+    pub(super) async fn accept(self, place: Place, socket: impl Socket) {
         // Connection 0 is that of `FakeServer::execute`.
         self.state().connection_count += 1;
         let id = self.state().connection_count;
-        let _ = self.serve(id, socket).await;
-        self.change_server(|server| server.close(id));
+        let _ = self.serve(place, id, socket).await;
+        let _ = self.change_server_at(place, |server| server.close(id));
     }
 
-    async fn serve(&self, id: usize, mut socket: impl Socket) -> io::Result<()> {
-        let restarts = || self.state().server.server.restarts;
-        let restarts_at_start = restarts();
+    async fn serve(&self, place: Place, id: usize, mut socket: impl Socket) -> io::Result<()> {
+        let restarts = || self.with_server_at(place, |fake| fake.server.restarts);
+        let restarts_at_start = restarts()?;
         let mut input = Vec::new();
         let mut session = Session {
             id,
             last_change: 0,
             wait: None,
         };
-        while restarts() == restarts_at_start {
+        while restarts()? == restarts_at_start {
             self.now();
-            while session.end_wait(&mut self.state().server)
+            while self.with_server_at(place, |fake| session.end_wait(fake))?
                 && let Some((words, length)) = Server::parse(&input)
             {
                 self.add_to_trace(id, '>', input.drain(..length).as_slice());
-                self.change_server(|server| session.execute(server, words));
+                let mishap = match place {
+                    Place::Primary(_) => self.state().errors.choose(&words),
+                    Place::Sentinel(_) => None,
+                };
+                self.change_server_at(place, |fake| session.execute(fake, words, mishap))?;
+                if mishap == Some(Mishap::LostReply) {
+                    return Ok(());
+                }
             }
             // Listen before the write, so that no change during the write is missed.
             let changed = self.server_changed.notified();
-            let output = self.state().server.received(id);
+            let output = self.with_server_at(place, |fake| fake.received(id))?;
             if !output.is_empty() {
                 self.add_to_trace(id, '<', &output);
                 socket.write_all(&output).await?;
             }
-            let next_expiry = self.state().server.next_expiry();
+            let (next_expiry, time_left) =
+                self.with_server_at(place, |fake| (fake.next_expiry(), session.time_left(fake)))?;
             let expiry = sleep(
                 next_expiry
                     .unwrap_or_default()
                     .max(Duration::from_millis(1)),
             );
-            let time_left = session.time_left(&self.state().server);
             tokio::select! {
                 biased;
                 count = socket.read_buf(&mut input) => if count? == 0 { return Ok(()) },
-                () = expiry, if next_expiry.is_some() => self.change_server(FakeServer::find_expired),
+                () = expiry, if next_expiry.is_some() => self.change_server_at(place, FakeServer::find_expired)?,
                 () = sleep(time_left.unwrap_or_default()), if time_left.is_some() => {}
                 () = changed => {}
             }

@@ -6,7 +6,6 @@ use tenure_core::time::Tick;
 
 use super::machine::{ServerHandle, Snapshot};
 use super::{ScheduledEvent, WorldState};
-use crate::server::keys::Entries;
 
 impl WorldState {
     /// Sends the current keys of a server to its replicas.
@@ -16,9 +15,7 @@ impl WorldState {
             let this = &mut self.servers[server].1;
             let (changes, entries) = (this.keys.changes, this.keys.entries().clone());
             let replica = &mut this.replicas[at];
-            let last = replica.stream.back().map_or(now, |(tick, ..)| *tick);
-            let tick = (now + replica.lag).max(last);
-            replica.stream.push_back((tick, changes, entries));
+            let tick = replica.send(now, changes, entries);
             if !replica.frozen {
                 self.schedule(tick, ScheduledEvent::Replicated { server });
             }
@@ -30,12 +27,7 @@ impl WorldState {
     pub(crate) fn replicated(&mut self, server: usize) {
         let now = self.now;
         for replica in &mut self.servers[server].1.replicas {
-            let arrived = |(tick, ..): &mut (Tick, u64, Entries)| *tick <= now;
-            while !replica.frozen
-                && let Some((_, changes, entries)) = replica.stream.pop_front_if(arrived)
-            {
-                replica.received = (changes, entries);
-            }
+            replica.receive(now);
         }
         self.serve_all(server);
     }

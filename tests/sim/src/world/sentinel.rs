@@ -1,14 +1,12 @@
 //! The handle through which a test decides what a sentinel knows and announces.
 
-use std::collections::BTreeSet;
-
 use super::World;
 use super::machine::ServerHandle;
 use crate::network::connection::Direction;
 use crate::server::Role;
 use crate::server::encode::encode;
-use crate::server::keys::{ServerModel, ServerReply};
-use crate::server::sentinel::{CHANNEL, ELECTIONS, SentinelState, bulk};
+use crate::server::keys::ServerModel;
+use crate::server::sentinel::{Announcement, SentinelState};
 
 /// A handle to a simulated sentinel.
 ///
@@ -21,18 +19,7 @@ pub struct Sentinel(ServerHandle);
 impl World {
     /// Adds a sentinel that knows `primary` under `name`, in epoch 0.
     pub fn sentinel(&self, host: &str, name: &str, primary: &ServerHandle) -> Sentinel {
-        let state = SentinelState {
-            name: name.to_owned(),
-            primary: primary.host(),
-            epoch: 0,
-            hides_epoch: false,
-            replica_count: 0,
-            is_promoting: false,
-            hears_primary: true,
-            calls_primary_down: false,
-            others: Vec::new(),
-            subscribers: BTreeSet::new(),
-        };
+        let state = SentinelState::new(name, primary.host());
         let server = self.server(host, ServerModel::Redis8);
         server.with(|server, _| server.role = Role::Sentinel(state));
         Sentinel(server)
@@ -79,39 +66,28 @@ impl Sentinel {
     /// Publishes `+elected-leader` for the primary `name`. If that is its own, the sentinel reports
     /// a promotion until it learns of a new primary.
     pub fn begin_promotion(&self, name: &str) {
-        let primary = self.with(|state| {
-            state.is_promoting |= state.name == name;
-            state.primary.clone()
-        });
-        self.publish(ELECTIONS, &format!("master {name} {primary} 6379"));
+        self.publish(|state| state.begin_promotion(name));
     }
 
     /// Changes the sentinel's answers, without telling its subscribers.
     pub fn learn(&self, epoch: u64, primary: &ServerHandle) {
         let primary = primary.host();
-        self.with(|state| {
-            (state.epoch, state.primary) = (epoch, primary);
-            (state.is_promoting, state.hears_primary) = (false, true);
-            state.calls_primary_down = false;
-        });
+        self.with(|state| drop(state.announce(epoch, primary)));
     }
 
     /// Changes the sentinel's answers, and publishes `+switch-master`.
     pub fn announce(&self, epoch: u64, primary: &ServerHandle) {
-        let new = primary.host();
-        let text = self.with(|state| format!("{} {} 6379 {new} 6379", state.name, state.primary));
-        self.learn(epoch, primary);
-        self.publish(CHANNEL, &text);
+        let primary = primary.host();
+        self.publish(|state| state.announce(epoch, primary));
     }
 
-    fn publish(&self, channel: &str, text: &str) {
-        let subscribers = self.with(|state| state.subscribers.clone());
-        let message = ServerReply::Push(["message", channel, text].map(bulk).into());
+    fn publish(&self, change: impl FnOnce(&mut SentinelState) -> Announcement) {
+        let Some(Announcement { listeners, message }) = self.with(|state| Some(change(state)))
+        else {
+            return;
+        };
         let mut world = self.0.world.lock();
-        for (id, _) in subscribers
-            .into_iter()
-            .filter(|(_, it)| it == channel.as_bytes())
-        {
+        for id in listeners {
             let connection = &world.connections[id];
             if !connection.dropped && !world.servers[self.0.id].1.frozen {
                 let bytes = encode(&message, connection.resp3);

@@ -6,6 +6,7 @@ mod event_loops;
 mod faults;
 mod layers;
 mod reports;
+mod sentinels;
 mod services;
 mod short_work;
 mod shrinking;

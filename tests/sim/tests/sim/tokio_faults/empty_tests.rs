@@ -39,7 +39,7 @@ fn assert_fails(failure: Option<String>, advice: &str) {
 }
 
 #[test]
-fn clients_get_the_lease_of_the_test_and_a_long_one_fails() {
+fn clients_get_the_lease_of_the_test_and_need_work_under_one_that_short() {
     let plain = |locks: Locks| locks.lock("a").run(|_| sleep(CALL));
     let config = Config::from_url("redis://a").unwrap();
     assert_eq!(failure(&test(), plain), None);
@@ -61,7 +61,16 @@ fn clients_get_the_lease_of_the_test_and_a_long_one_fails() {
         );
         locks.lock("a").run(|_| sleep(CALL)).await
     };
-    assert_fails(failure(&test(), two), "lease of 6s");
+    assert_eq!(failure(&test(), two), None);
+    let only_long_work = async |locks: Locks| {
+        drop(locks.lock("short").run(async |_| ()).await);
+        locks
+            .lock("long")
+            .lease(2 * LEASE)
+            .run(|_| sleep(CALL))
+            .await
+    };
+    assert_fails(failure(&test(), only_long_work), "lease of 6s");
 }
 
 #[test]
@@ -110,15 +119,37 @@ fn locked_work_must_take_simulated_time() {
 fn loop_must_spend_time_under_a_lock() {
     use tenure_core::{ConfigError, Driver, LeaseConfig, Names, Options, RedisConfig, Step, Wait};
 
-    let program = |host: SimHost| -> Result<(), ConfigError> {
+    // The loop never blocks, and releases each grant on a timer of its own.
+    let program = |host: SimHost, hold: Duration| -> Result<(), ConfigError> {
         tenure_sim::spend(CALL);
         let mut driver = Driver::new(host, RedisConfig::new(Names::new("lock:", "me")?));
-        driver.acquire("a", LeaseConfig::new(LEASE), Wait::Forever, Options::NONE)?;
+        let (mut lock, mut due) = (None, driver.now());
         loop {
-            if let Step::Sleep(sleep) = driver.step() {
-                driver.host_mut().sleep(sleep);
+            if driver.now() >= due {
+                due = driver.now() + SECOND;
+                match lock.take() {
+                    Some(lock) => driver.release(lock),
+                    None => {
+                        lock = Some(driver.acquire(
+                            "a",
+                            LeaseConfig::new(LEASE),
+                            Wait::Now,
+                            Options::NONE,
+                        )?)
+                    }
+                }
+            }
+            match driver.step() {
+                Step::Lock(event) if Some(event.id) == lock => due = due.min(driver.now() + hold),
+                Step::Sleep(mut sleep) => {
+                    sleep.at_most = sleep.at_most.min(due.saturating_since(driver.now()));
+                    driver.host_mut().sleep(sleep);
+                }
+                _ => {}
             }
         }
     };
-    assert_fails(failure_of(|| drop(test().run_loop(0, program))), "`spend`");
+    let failure = |hold| failure_of(|| drop(test().run_loop(0, |host| program(host, hold))));
+    assert_fails(failure(Duration::ZERO), "`spend`");
+    assert_eq!(failure(SECOND / 5), None);
 }

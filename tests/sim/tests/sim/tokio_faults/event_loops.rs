@@ -1,4 +1,4 @@
-//! Mistakes in a blocking loop around `Driver`. The loop and the test are those of the manual.
+//! Mistakes in a blocking loop around `Driver`.
 
 use std::mem::DropGuard;
 use std::panic::AssertUnwindSafe;
