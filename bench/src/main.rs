@@ -11,6 +11,7 @@ mod compare;
 mod counts;
 #[cfg(feature = "databases")]
 mod databases;
+mod event_loop;
 mod features;
 mod growth;
 mod measure;
@@ -44,6 +45,7 @@ usage: tenure-bench [COMMAND]
               or `--features etcd` to leave out Kubernetes
   features    what the options of a lock cost
   replicas    what waiting for a replica costs behind sentinels, beside `replicas=0`
+  event-loop  the step driver beside the tokio client, with one server and behind sentinels
   growth      an await under many locks; with `--features etcd`, also renewals of many permits of one name
   once        what a first run and a replay of `once` cost, beside a plain lock, on each kind of store
   databases [pairs] [tasks] [hand-over] [renewals] [names] [held]
@@ -70,6 +72,7 @@ fn main() -> ExitCode {
         ["busy"] => busy::compare(),
         ["features"] => on_the_newest(compare::features),
         ["replicas"] => replicas::compare(),
+        ["event-loop"] => event_loop::compare(),
         ["growth"] => growth::compare(),
         ["once"] => once::compare(),
         #[cfg(feature = "databases")]

@@ -1,8 +1,5 @@
 //! Compares the rules for replicas with a client that waits for none, behind sentinels.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use tenure_client::Locks;
@@ -10,12 +7,12 @@ use tenure_support::proxy::{Proxy, Side};
 use tenure_support::{Sentinels, ServerVersion, wait_until};
 
 use crate::BenchResult;
-use crate::clients::{run_all, runtime};
+use crate::clients::runtime;
+use crate::event_loop::pairs_of_tasks;
 use crate::measure::{in_turns, median};
 use crate::table::Unit;
 
 const ROUNDS: usize = 5;
-const ROUND_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) fn compare() -> BenchResult<()> {
     let all = Sentinels::setup(ServerVersion::Redis86)
@@ -52,18 +49,8 @@ fn measure(all: &Sentinels, name: &str, parameters: &str, tasks: usize) -> Bench
     let mut clients = [connect(parameters)?, connect("?replicas=0")?];
     let rates = in_turns(ROUNDS, &mut clients, |locks: &mut Locks| {
         let began = Instant::now();
-        let count = Arc::new(AtomicU32::new(0));
-        run_all(&runtime, tasks, |task| {
-            let (locks, count, name) = (locks.clone(), count.clone(), format!("n{task}"));
-            async move {
-                while began.elapsed() < ROUND_TIME {
-                    assert!(locks.acquire(&name).await?.release().await?.confirmed);
-                    count.fetch_add(1, Relaxed);
-                }
-                Ok(())
-            }
-        })?;
-        Ok(f64::from(count.load(Relaxed)) / began.elapsed().as_secs_f64())
+        let pairs = pairs_of_tasks(&runtime, locks, tasks, began)?;
+        Ok(f64::from(pairs) / began.elapsed().as_secs_f64())
     })?;
     let [ours, plain] = [0, 1].map(|at| median(rates[at].iter().copied()));
     let [rate, without] = [ours, plain].map(|rate| Unit::PerSecond.show(rate));

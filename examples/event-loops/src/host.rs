@@ -1,7 +1,8 @@
-//! A [`Host`] on an operating system: a TCP socket that never blocks, and `poll(2)` to sleep.
+//! A [`Host`] with its own I/O, which stands in for that of a board. On an operating system, take
+//! `tenure_blocking::step_driver` instead.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::task::Poll;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,11 +11,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tenure_client::system::Clock;
 use tenure_core::driver::{Host, Sleep};
 
-use crate::addresses::Addresses;
-
 /// The clock, the random bytes and a socket of the system.
 pub struct TcpHost {
-    addresses: Addresses,
+    addresses: Vec<SocketAddr>,
     clock: Clock,
     socket: Option<TcpStream>,
     has_seen_input: bool,
@@ -27,9 +26,9 @@ impl TcpHost {
     ///
     /// # Errors
     /// Fails if the name has no address.
-    pub fn new(server: impl ToSocketAddrs + Send + 'static) -> io::Result<TcpHost> {
+    pub fn new(server: impl ToSocketAddrs) -> io::Result<TcpHost> {
         Ok(TcpHost {
-            addresses: Addresses::of(server)?,
+            addresses: server.to_socket_addrs()?.collect(),
             clock: Clock::new(),
             socket: None,
             has_seen_input: false,
@@ -62,7 +61,7 @@ impl TcpHost {
         self.has_seen_input
     }
 
-    pub(crate) fn socket(&self) -> io::Result<&TcpStream> {
+    fn socket(&self) -> io::Result<&TcpStream> {
         self.socket.as_ref().ok_or(ErrorKind::NotConnected.into())
     }
 }
@@ -80,7 +79,8 @@ impl Host for TcpHost {
 
     fn connect(&mut self) -> Poll<io::Result<()>> {
         if self.socket.is_none() {
-            self.socket = Some(TcpStream::connect(self.addresses.next())?);
+            self.addresses.rotate_left(1);
+            self.socket = Some(TcpStream::connect(self.addresses[0])?);
         }
         let socket = self.socket()?;
         socket.take_error()?.map_or(Ok(()), Err)?;
@@ -108,7 +108,7 @@ impl Host for TcpHost {
     }
 }
 
-pub(crate) fn pending_on<T>(kind: ErrorKind, result: io::Result<T>) -> Poll<io::Result<T>> {
+fn pending_on<T>(kind: ErrorKind, result: io::Result<T>) -> Poll<io::Result<T>> {
     match result {
         Err(error) if error.kind() == kind => Poll::Pending,
         result => Poll::Ready(result),

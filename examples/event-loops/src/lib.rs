@@ -1,6 +1,6 @@
 //! Event loops that drive the core without a runtime. See `docs/event-loops.md` in the repository.
 //!
-//! Each loop is one program, and `src/bin/poll.rs` is the simplest. This library contains the
+//! Each loop is one program, and `src/bin/leader` is the simplest. This library contains the
 //! functions that they share.
 //!
 //! ```
@@ -12,9 +12,7 @@
 
 #![forbid(unsafe_code)]
 
-mod addresses;
 mod host;
-mod tls_host;
 
 use std::io;
 use std::os::fd::AsFd;
@@ -22,7 +20,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use host::TcpHost;
 use tenure_client::system::entropy;
-pub use tls_host::TlsHost;
 
 /// Returns the `N` arguments of the program.
 ///

@@ -176,8 +176,9 @@ fn repeated_write_that_is_refused_may_have_been_stored() {
 }
 
 #[test]
-fn write_that_an_old_connection_delivers_late_replaces_no_later_one() {
+fn write_that_is_repeated_late_replaces_no_later_one_and_needs_its_own_confirmation() {
     let mut scene = Scene::new();
+    let replica = scene.server.start_replica().unwrap();
     let (sender, chunks) = channel();
     scene.proxy.filter(move || {
         let sender = sender.clone();
@@ -194,14 +195,50 @@ fn write_that_an_old_connection_delivers_late_replaces_no_later_one() {
     });
     // On a slow machine, the holder has begun to watch its key before the write.
     let old = &old[old.find("*9\r\n$4\r\nEVAL").unwrap()..];
+    let old = old.split("*3\r\n$4\r\nWAIT").next().unwrap();
+    let old = old.split("*1\r\n$4\r\nPING").next().unwrap();
     let (mut late, mut reply) = (TcpStream::connect(scene.server.addr()).unwrap(), [0; 4]);
-    late.write_all(old.as_bytes()).unwrap();
-    late.read_exact(&mut reply).unwrap();
-    assert_eq!(&reply, b":1\r\n");
+    replica
+        .client()
+        .unwrap()
+        .ok(&["CLIENT", "PAUSE", "600000", "WRITE"])
+        .unwrap();
+    for (command, expected) in [(old, b":1\r\n"), ("WAIT 1 100\r\n", b":0\r\n")] {
+        late.write_all(command.as_bytes()).unwrap();
+        late.read_exact(&mut reply).unwrap();
+        assert_eq!(&reply, expected);
+    }
     scene.driver.fenced_read("data");
     scene.step_until(|it| it.answers.len() == 3);
     let new = Ok(Answer::Value(Some(b"new"[..].into())));
     assert_eq!(scene.answers, [DONE, DONE, new]);
+}
+
+#[test]
+fn burst_waits_for_replies_and_keeps_its_order() {
+    let mut scene = Scene::new();
+    let lock = scene.hold(FENCED);
+    scene.proxy.hold(Side::ToClient);
+    for number in 0..200 {
+        scene
+            .driver
+            .fenced_write(lock, "data", [number; 16_000])
+            .unwrap();
+        scene.driver.fenced_read("data");
+    }
+    // The lock's own script is the first.
+    let writes = |it: &Scene| it.server.client().unwrap().calls("eval").unwrap() - 1;
+    scene.step_until(|it| writes(it) > 0);
+    (0..100).for_each(|_| scene.step_until(|_| true));
+    assert!(
+        writes(&scene) <= 2,
+        "a renewal would stand behind all of them"
+    );
+
+    scene.proxy.release(Side::ToClient);
+    scene.step_until(|it| it.answers.len() == 400);
+    let pair = |number| [DONE, Ok(Answer::Value(Some([number; 16_000][..].into())))];
+    assert!(scene.answers.into_iter().eq((0..200).flat_map(pair)));
 }
 
 #[test]

@@ -1,24 +1,28 @@
-//! Runs the step driver on the hosts of the examples, against real servers.
+//! Runs the step driver on the ready-made host, against real servers.
 
-use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
-use std::sync::{Arc, Mutex};
+use std::net::TcpListener;
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
-use std::{io, vec};
 
-use rustls::pki_types::{CertificateDer, pem::PemObject};
-use rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs};
-use tenure_core::config::{LeaseConfig, Wait};
-use tenure_core::driver::{Driver, Host, Step};
-use tenure_core::leases::{EventKind, LeaseId, Options};
-use tenure_core::names::Names;
-use tenure_core::redis::{ConnectionEvent, RedisConfig};
+use mio::unix::SourceFd;
+use tenure_blocking::{Config, SystemHost, step_driver};
+use tenure_core::redis::ConnectionEvent;
 use tenure_core::replicas::Replicas;
-use tenure_event_loops::{TcpHost, TlsHost};
+use tenure_core::{
+    Answer, Driver, EventKind, LeaseConfig, LeaseId, Options, Sleep, Step, Wait, WriteError,
+    WriteResult,
+};
 use tenure_support::wait::LONG;
-use tenure_support::{Authority, Failure, Proxy, Server, ServerVersion, assert_in_time};
+use tenure_support::{
+    Authority, Cluster, Failure, Sentinels, Server, ServerVersion, assert_in_time,
+};
 
 type Outcome<T = ()> = Result<T, Failure>;
 
+const FENCED: Options = Options {
+    fence_above: Some(0),
+    ..Options::NONE
+};
 const REPLICATED: Options = Options {
     replicas: Some(Replicas {
         count: 1,
@@ -27,45 +31,35 @@ const REPLICATED: Options = Options {
     }),
     ..Options::NONE
 };
+const DONE: Answer = Answer::Written(WriteResult::Done);
 
 fn version() -> Outcome<ServerVersion> {
     Ok(ServerVersion::selected().pop().ok_or("no server")?)
 }
 
-fn config() -> Outcome<RedisConfig> {
-    Ok(RedisConfig::new(Names::new("lock:", "test")?))
+fn driver(url: &str) -> Outcome<Driver<SystemHost>> {
+    Ok(step_driver(&Config::from_url(url)?)?)
 }
 
-fn tls_host(address: SocketAddr, authority: &Authority) -> Outcome<TlsHost> {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes())?)?;
-    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let name = "redis.test".try_into()?;
-    Ok(TlsHost::new(TcpHost::new(address)?, config, name))
-}
-
-fn request(driver: &mut Driver<impl Host>, name: &str, options: Options) -> Outcome<LeaseId> {
+fn request(driver: &mut Driver<SystemHost>, name: &str, options: Options) -> Outcome<LeaseId> {
     let lease = LeaseConfig::new(Duration::from_mins(1));
     Ok(driver.acquire(name, lease, Wait::Forever, options)?)
 }
 
 /// Takes steps until `is_last` accepts one. Returns the number of sleeps.
-fn run<H: Host>(
-    driver: &mut Driver<H>,
-    tcp: fn(&mut H) -> &mut TcpHost,
+fn run_with(
+    driver: &mut Driver<SystemHost>,
+    mut sleep: impl FnMut(&mut SystemHost, Sleep),
     mut is_last: impl FnMut(Step) -> bool,
 ) -> Outcome<u32> {
     let began = Instant::now();
     let mut sleeps = 0;
     while began.elapsed() < LONG {
         match driver.step() {
-            Step::Sleep(mut sleep) => {
+            Step::Sleep(mut how) => {
                 sleeps += 1;
-                sleep.at_most = sleep.at_most.min(LONG);
-                tcp(driver.host_mut()).sleep(sleep);
+                how.at_most = how.at_most.min(LONG);
+                sleep(driver.host_mut(), how);
             }
             step => {
                 if is_last(step) {
@@ -77,96 +71,202 @@ fn run<H: Host>(
     Err("the expected step has not come".into())
 }
 
+fn run(driver: &mut Driver<SystemHost>, is_last: impl FnMut(Step) -> bool) -> Outcome<u32> {
+    run_with(driver, SystemHost::sleep, is_last)
+}
+
 fn is_grant(step: Step) -> bool {
     matches!(step, Step::Lock(event) if matches!(event.kind, EventKind::Acquired { .. }))
 }
 
+fn hold(driver: &mut Driver<SystemHost>, name: &str) -> Outcome<LeaseId> {
+    let lock = request(driver, name, FENCED)?;
+    run(driver, is_grant)?;
+    Ok(lock)
+}
+
+/// Returns the next `count` answers. An error is its text.
+fn answers(driver: &mut Driver<SystemHost>, count: usize) -> Outcome<Vec<Result<Answer, String>>> {
+    let mut answers = Vec::new();
+    run(driver, |step| {
+        if let Step::Query(done) = step {
+            answers.push(done.result.map_err(|it| it.to_string()));
+        }
+        answers.len() == count
+    })?;
+    Ok(answers)
+}
+
 #[test]
-fn tls_host_takes_more_requests_than_its_buffer_holds() -> Outcome {
+fn tls_takes_many_requests_and_only_the_right_certificate() -> Outcome {
     let authority = Authority::new()?;
-    let certificate = authority.server(&["redis.test"])?;
+    let certificate = authority.server(&["localhost"])?;
     let server = Server::setup(version()?).tls(&certificate, &authority, "no");
     let server = server.start()?;
-    let mut driver = Driver::new(tls_host(server.addr(), &authority)?, config()?);
+    let start = |host: &str, authority: &Authority| {
+        let file = authority.write(server.folder(), "trusted.pem")?;
+        driver(&format!(
+            "rediss://{host}:{}?ca={}",
+            server.port(),
+            file.display()
+        ))
+    };
+    for (host, authority) in [
+        ("localhost", &Authority::named("other")?),
+        ("127.0.0.1", &authority),
+    ] {
+        let is_refusal = |step| format!("{step:?}").contains("TLS refused");
+        run(&mut start(host, authority)?, is_refusal)?;
+    }
+
+    let mut driver = start("localhost", &authority)?;
     for number in 0..2_000 {
         request(&mut driver, &number.to_string(), Options::NONE)?;
     }
     let mut grants = 0;
-    let is_last = |step| {
+    run(&mut driver, |step| {
         grants += u32::from(is_grant(step));
         grants == 2_000
-    };
-    run(&mut driver, |host| &mut host.tcp, is_last)?;
+    })?;
     assert_eq!(server.client()?.keys()?.len(), 2_000);
     Ok(())
 }
 
 #[test]
-fn tls_host_sleeps_while_the_server_does_not_answer_its_handshake() -> Outcome {
+fn host_sleeps_while_the_server_does_not_answer_its_handshake() -> Outcome {
     let silent = TcpListener::bind("127.0.0.1:0")?;
-    let mut config = config()?;
-    config.connect_timeout = Duration::from_millis(300);
-    let host = tls_host(silent.local_addr()?, &Authority::new()?)?;
-    let mut driver = Driver::new(host, config);
-    let is_last = |step| matches!(step, Step::Connection(_));
-    let sleeps = run(&mut driver, |host| &mut host.tcp, is_last)?;
+    let url = format!("rediss://{}?connect_timeout=300ms", silent.local_addr()?);
+    let sleeps = run(&mut driver(&url)?, |step| {
+        matches!(step, Step::Connection(_))
+    })?;
     assert!(sleeps < 20, "{sleeps}");
     Ok(())
 }
 
-/// A name whose addresses a test can change.
-#[derive(Clone)]
-struct Name(Arc<Mutex<Vec<SocketAddr>>>);
-
-impl ToSocketAddrs for Name {
-    type Iter = vec::IntoIter<SocketAddr>;
-
-    fn to_socket_addrs(&self) -> io::Result<Self::Iter> {
-        Ok(self.0.lock().unwrap().clone().into_iter())
+/// Each wait ignores the driver's timeout, so a missed event hangs the loop.
+#[test]
+fn loop_can_sleep_step_in_frames_or_watch_one_descriptor() -> Outcome {
+    let all = Sentinels::start(version()?)?;
+    let url = all.url().replace("127.0.0.1", "localhost");
+    let is_free = |how: Sleep| how.at_most.is_zero();
+    for way in ["sleep", "frames", "descriptor"] {
+        let mut driver = driver(&url)?;
+        let (mut poll, mut events) = (mio::Poll::new()?, mio::Events::with_capacity(1));
+        if way == "descriptor" {
+            let source = &mut SourceFd(&driver.host().as_raw_fd());
+            (poll.registry()).register(source, mio::Token(0), mio::Interest::READABLE)?;
+        }
+        let wait = |host: &mut SystemHost, mut how: Sleep| match way {
+            _ if is_free(how) => {}
+            "frames" => std::thread::yield_now(),
+            "sleep" => {
+                how.at_most = LONG;
+                host.sleep(how);
+            }
+            _ => poll.poll(&mut events, Some(LONG)).unwrap(),
+        };
+        request(&mut driver, way, Options::NONE)?;
+        run_with(&mut driver, wait, is_grant)?;
     }
+    Ok(())
 }
 
 #[test]
-fn tcp_host_tries_each_address_and_follows_a_name_that_moves() -> Outcome {
-    let old = Server::start(version()?, &[])?;
-    let new = Server::start(version()?, &[])?;
-    let closed = Proxy::start(old.addr())?;
-    closed.refuse(true);
-    let name = Name(Arc::new(Mutex::new(vec![closed.addr(), old.addr()])));
-    let mut driver = Driver::new(TcpHost::new(name.clone())?, config()?);
-    request(&mut driver, "a", Options::NONE)?;
-    run(&mut driver, |host| host, is_grant)?;
-    assert!(old.client()?.exists("lock:a")?);
+fn wake_before_a_step_ends_the_next_sleep() -> Outcome {
+    let server = Server::start(version()?, &[])?;
+    let mut driver = driver(&server.url())?;
+    hold(&mut driver, "a")?;
+    // From now on, each step takes the events.
+    driver.host().as_raw_fd();
+    driver.host().waker().wake();
+    let mut how = loop {
+        if let Step::Sleep(how) = driver.step() {
+            break how;
+        }
+    };
+    how.at_most = 2 * LONG;
+    let began = Instant::now();
+    driver.host_mut().sleep(how);
+    assert!(began.elapsed() < LONG);
+    Ok(())
+}
 
-    *name.0.lock().unwrap() = vec![new.addr()];
-    drop(old);
-    request(&mut driver, "b", Options::NONE)?;
-    run(&mut driver, |host| host, is_grant)?;
-    assert!(new.client()?.exists("lock:b")?);
+#[test]
+fn write_obeys_the_replicas_of_the_url_with_one_wait_for_a_batch() -> Outcome {
+    let server = Server::start(version()?, &[])?;
+    let replica = server.start_replica()?;
+    let mut driver = driver(&format!("{}?replicas=1&reply_timeout=2s", server.url()))?;
+    let lock = hold(&mut driver, "a")?;
+    let waits = server.client()?.calls("wait")?;
+    for number in 0..10 {
+        driver.fenced_write(lock, number.to_string(), "old")?;
+    }
+    assert_in_time!(answers(&mut driver, 10)? == vec![Ok(DONE); 10]);
+    assert_in_time!(server.client()?.calls("wait")? == waits + 1);
+    assert!(replica.client()?.exists("9")?);
+
+    drop(replica);
+    driver.fenced_write(lock, "0", "new")?;
+    assert!(answers(&mut driver, 1)?[0].is_err());
+    Ok(())
+}
+
+#[test]
+fn cluster_refuses_another_slot_and_no_read_overtakes_a_write_in_a_moving_one() -> Outcome {
+    let cluster = Cluster::setup(version()?).shape(3, 0).start()?;
+    let mut driver = driver(&cluster.url())?;
+    let lock = hold(&mut driver, "a")?;
+    assert_eq!(
+        driver.fenced_write(lock, "data", ""),
+        Err(WriteError::OtherSlot)
+    );
+
+    let (slot, from) = (cluster.slot("lock:a")?, cluster.owner("lock:a")?);
+    let to = (from + 1) % 3;
+    cluster.open_slot(slot, from, to)?;
+    let key = driver.data_key("a", "data")?;
+    assert_eq!(key, b"lock:{lock:a}:data:data");
+    driver.fenced_write(lock, &key, "new")?;
+    driver.fenced_read(&key);
+    // The source refuses the write, because it lacks the key of the data.
+    while let Step::Sleep(_) = driver.step()
+        && !cluster
+            .node(from)
+            .client()?
+            .info("errorstats")?
+            .contains("TRYAGAIN")
+    {}
+    cluster.close_slot(slot, from, to)?;
+    let answers = answers(&mut driver, 2)?;
+    assert_in_time!(answers[0].is_ok(), "{answers:?}");
+    assert_eq!(
+        answers,
+        [DONE, Answer::Value(Some(b"new"[..].into()))].map(Ok)
+    );
     Ok(())
 }
 
 #[test]
 fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() -> Outcome {
     let server = Server::start(version()?, &[])?;
-    let mut driver = Driver::new(TcpHost::new(server.addr())?, config()?);
-    let is_up = |step| matches!(step, Step::Connection(ConnectionEvent::Up(_)));
-    run(&mut driver, |host| host, is_up)?;
+    let mut driver = driver(&server.url())?;
+    run(&mut driver, |step| {
+        matches!(step, Step::Connection(ConnectionEvent::Up(_)))
+    })?;
     let lease = LeaseConfig::new(Duration::from_secs(3));
     let plain = driver.acquire("plain", lease, Wait::Now, Options::NONE)?;
     for name in ["a", "b", "c", "d"] {
         request(&mut driver, name, REPLICATED)?;
     }
     let mut events = 0;
-    let is_last = |step| {
+    run(&mut driver, |step| {
         let Step::Lock(event) = step else {
             return false;
         };
         events += 1;
         assert_eq!(event.id, plain);
         events == 4 || matches!(event.kind, EventKind::Lost { .. })
-    };
-    run(&mut driver, |host| host, is_last)?;
+    })?;
     assert_in_time!(driver.is_held(plain));
     assert!(server.client()?.calls("wait")? > 1);
     Ok(())
@@ -176,11 +276,9 @@ fn requests_that_wait_for_a_missing_replica_cost_no_other_lock() -> Outcome {
 fn request_with_replicas_also_waits_after_a_restart() -> Outcome {
     let server = Server::start(version()?, &[])?;
     let lease = Duration::from_hours(1);
-    let driver = Driver::new(TcpHost::new(server.addr())?, config()?);
-    let mut driver = driver.with_wait_after_restart(lease);
+    let mut driver = driver(&server.url())?.with_wait_after_restart(lease);
     driver.acquire("a", LeaseConfig::new(lease), Wait::Now, REPLICATED)?;
-    let is_last = |step| matches!(step, Step::Lock(_));
-    run(&mut driver, |host| host, is_last)?;
+    run(&mut driver, |step| matches!(step, Step::Lock(_)))?;
     assert_eq!(server.client()?.calls("set")?, 0);
     Ok(())
 }

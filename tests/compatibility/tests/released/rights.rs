@@ -209,8 +209,7 @@ fn released_rights_suffice_behind_sentinels() {
 fn released_rights_suffice_for_fenced_writes() {
     let server = Server::start(ServerVersion::Redis86, &[]).unwrap();
     let mut client = server.client().unwrap();
-    let command =
-        format!("ACL SETUSER app reset on >secret ~lock:* {REDIS_ALL} ~cursor:* +hget +hset");
+    let command = format!("ACL SETUSER app reset on >secret ~lock:* {REDIS_ALL} +hget +hset");
     client.ok(&Vec::from_iter(command.split(' '))).unwrap();
     let mut worker = Command::new("timeout")
         .arg("120")
@@ -225,7 +224,7 @@ fn released_rights_suffice_for_fenced_writes() {
     // This closes its input, which ends it.
     let status = worker.wait().unwrap();
     assert!(has_written && status.success(), "{status}");
-    assert_eq!(client.ok(&["EXISTS", "cursor:0"]).unwrap().text(), "1");
+    assert!(client.exists("lock:{lock:shard:0}:data:cursor").unwrap());
 }
 
 #[test]

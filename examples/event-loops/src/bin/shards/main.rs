@@ -4,27 +4,35 @@
 //! cargo run -p tenure-event-loops --bin shards -- redis://127.0.0.1 worker-1
 //! ```
 //!
-//! `worker.rs` has the loop, and `tests.rs` runs the same loop through simulated faults.
+//! The URL can also name sentinels or a cluster. `worker.rs` has the loop, and `tests.rs` runs the same loop through simulated faults.
 
 #[cfg(test)]
 mod tests;
 mod worker;
 
 use std::error::Error;
+use std::thread::{self, JoinHandle};
 
-use tenure_client::Config;
+use tenure_blocking::{Config, SystemHost, step_driver};
 use tenure_core::Sleep;
-use tenure_event_loops::{TcpHost, arguments};
+use tenure_event_loops::arguments;
 
-struct Printer;
+struct Printer {
+    /// Ends with the first line of the input.
+    input: JoinHandle<()>,
+}
 
-impl worker::App<TcpHost> for Printer {
-    fn sleep(&mut self, host: &mut TcpHost, sleep: Sleep) {
+impl worker::App<SystemHost> for Printer {
+    fn sleep(&mut self, host: &mut SystemHost, sleep: Sleep) {
         host.sleep(sleep);
     }
 
-    fn must_stop(&mut self, host: &TcpHost) -> bool {
-        host.has_seen_input()
+    fn must_stop(&mut self, _: &SystemHost) -> bool {
+        self.input.is_finished()
+    }
+
+    fn saved(&mut self, shard: usize, cursor: u64) {
+        println!("shard {shard} saved {cursor}");
     }
 
     fn process(&mut self, shard: usize, fence: u64, cursor: u64) {
@@ -41,11 +49,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     {
         return Err("the name may have only letters, digits and `-`".into());
     }
-    let config = Config::from_url(&url)?.label(&name);
-    let server = config.endpoint().ok_or("not a Redis URL")?.to_string();
-    worker::work(
-        config.step_driver(TcpHost::new(server)?)?,
-        &mut Printer,
-        &name,
-    )
+    let driver = step_driver(&Config::from_url(&url)?.label(&name))?;
+    let input = thread::spawn(|| drop(std::io::stdin().lines().next()));
+    worker::work(driver, &mut Printer { input }, &name)
 }

@@ -1,4 +1,4 @@
-//! Runs the worker through crashes, pauses, cuts and deploys.
+//! Runs the worker through crashes, pauses, cuts, deploys, failovers and errors of the server.
 
 mod mistakes;
 
@@ -7,7 +7,7 @@ use std::error::Error;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tenure_core::{Driver, Names, RedisConfig, Sleep};
+use tenure_core::{Driver, Sleep};
 use tenure_sim::{FaultTest, SimHost, check_and_shrink, now, spend};
 
 use crate::worker::{App, LEASE, SHARDS, work};
@@ -21,6 +21,7 @@ const SETTLED: Duration = LEASE.saturating_mul(33);
 struct Shard {
     fence: u64,
     next_item: u64,
+    saved: u64,
     owner: String,
     worked_at: Duration,
 }
@@ -39,11 +40,17 @@ impl App<SimHost> for Mock<'_> {
         host.must_stop()
     }
 
+    fn saved(&mut self, number: usize, cursor: u64) {
+        let saved = &mut self.shards.lock().unwrap()[number].saved;
+        *saved = cursor.max(*saved);
+    }
+
     fn process(&mut self, number: usize, fence: u64, cursor: u64) {
         let mut shards = self.shards.lock().unwrap();
         let shard = &mut shards[number];
         assert!(fence >= shard.fence, "work begins with an old fence");
         assert!(cursor <= shard.next_item, "an item is skipped");
+        assert!(cursor >= shard.saved, "a saved item is repeated");
         assert!(
             fence == shard.fence || now() < SETTLED,
             "a shard moves without a fault"
@@ -52,6 +59,7 @@ impl App<SimHost> for Mock<'_> {
         *shard = Shard {
             fence,
             next_item,
+            saved: shard.saved,
             owner: self.me.clone(),
             worked_at: now(),
         };
@@ -69,9 +77,11 @@ fn check(
     let shards = Mutex::default();
     let sim = FaultTest::new(LEASE)
         .duration(FAULTS_END)
+        .sentinels()
+        .server_errors()
         .run_loop(seed, |host| {
             let me = host.name().to_owned();
-            let driver = Driver::new(host, RedisConfig::new(Names::new("lock:", &me)?));
+            let driver = host.config().step_driver(host)?;
             work(
                 driver,
                 &mut Mock {
@@ -101,7 +111,7 @@ fn each_shard_has_one_owner() {
 #[test]
 #[ignore = "takes minutes: `cargo xtask verify services`"]
 fn each_shard_has_one_owner_with_many_seeds() {
-    check_and_shrink(0..500, |seed| {
+    check_and_shrink(0..1_000, |seed| {
         check(seed, |driver, app, me| work(driver, app, me))
     });
 }

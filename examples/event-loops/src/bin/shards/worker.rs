@@ -1,12 +1,13 @@
 //! Shares 16 shards among the replicas that run. Each shard has a cursor, which its owner moves.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::Duration;
 
 use tenure_core::error::Failure;
 use tenure_core::{
     Answer, Driver, EventKind, Host, LeaseConfig, LeaseId, LockEvent, Options, Query, QueryId,
-    QueryResult, Sharing, Sleep, Step, Tick, Wait,
+    QueryResult, Sharing, Sleep, Step, Tick, Wait, WriteResult,
 };
 
 pub(crate) const SHARDS: usize = 16;
@@ -27,6 +28,8 @@ pub(crate) trait App<H> {
     fn must_stop(&mut self, host: &H) -> bool;
     /// Handles the item at `cursor`. After a crash, the next owner repeats the last items.
     fn process(&mut self, shard: usize, fence: u64, cursor: u64);
+    /// Is told that no later owner repeats the items before `cursor`.
+    fn saved(&mut self, shard: usize, cursor: u64);
 }
 
 pub(crate) struct Shard {
@@ -60,6 +63,9 @@ pub(crate) fn work<H: Host>(
     let lease = LeaseConfig::new(LEASE);
     let (mut member, mut members, mut census) = (None, Vec::new(), None);
     let mut shards: [Option<Shard>; SHARDS] = Default::default();
+    let key = |number| driver.data_key(format!("shard:{number}"), "cursor");
+    let keys = (0..SHARDS).map(key).collect::<Result<Vec<_>, _>>()?;
+    let mut writes = BTreeMap::new();
     let (mut next_round, mut drain_end) = (Tick::ZERO, None);
     loop {
         // Membership: each replica shares one lock, and reads its holders in each round.
@@ -82,11 +88,12 @@ pub(crate) fn work<H: Host>(
         // Assignment, work and hand-over.
         for (number, slot) in shards.iter_mut().enumerate() {
             let is_mine = owner(number, &members) == Some(me);
-            let key = || format!("cursor:{number}");
+            let key = &keys[number];
             if let Some(shard) = slot.take_if(|_| !is_mine) {
                 // The driver sends the release only after this write.
                 if let Some(cursor) = shard.cursor {
-                    driver.fenced_write(shard.lock, key(), cursor.to_string())?;
+                    let write = driver.fenced_write(shard.lock, key, cursor.to_string())?;
+                    writes.insert(write, (number, cursor));
                 }
                 driver.release(shard.lock);
             } else if let (Some(shard), true) = (slot.as_mut(), is_due) {
@@ -95,10 +102,11 @@ pub(crate) fn work<H: Host>(
                     app.process(number, fence, *cursor);
                     *cursor += 1;
                     if *cursor % 4 == 0 {
-                        driver.fenced_write(shard.lock, key(), cursor.to_string())?;
+                        let write = driver.fenced_write(shard.lock, key, cursor.to_string())?;
+                        writes.insert(write, (number, *cursor));
                     }
                 } else if fence.is_some() && shard.read.is_none() {
-                    shard.read = Some(driver.fenced_read(key()));
+                    shard.read = Some(driver.fenced_read(key));
                 }
             } else if is_mine && is_due {
                 let lock =
@@ -137,7 +145,17 @@ pub(crate) fn work<H: Host>(
                     members = others.chain(found.label).collect();
                 }
             }
-            // After a failed read, the next round reads again. A later write makes up for a failed one.
+            Step::Query(done) if let Some((number, cursor)) = writes.remove(&done.id) => {
+                match done.result {
+                    Ok(Answer::Written(WriteResult::Done)) => app.saved(number, cursor),
+                    Ok(Answer::Written(WriteResult::Outdated)) => {
+                        return Err("another lock writes to the key of a cursor".into());
+                    }
+                    // A later write makes up for this one.
+                    _ => {}
+                }
+            }
+            // After a failed read, the next round reads again.
             Step::Query(done) => {
                 let mut all = shards.iter_mut().flatten();
                 if let Some(shard) = all.find(|shard| shard.read == Some(done.id)) {

@@ -1,12 +1,12 @@
 //! Plants mistakes into a copy of the worker, and counts the seeds that find each.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::panic::catch_unwind;
 
 use tenure_core::{
     Answer, Driver, EventKind, Host, LeaseConfig, LockEvent, Options, Query, QueryResult, Step,
-    Tick, Wait,
+    Tick, Wait, WriteResult,
 };
 
 use super::check;
@@ -79,6 +79,9 @@ pub(crate) fn work<H: Host>(
     let (mut member, mut members, mut census) = (None, Vec::new(), None);
     let mut shards: [Option<Shard>; SHARDS] = Default::default();
     let (mut grants, mut first_fences) = (HashMap::new(), [None; SHARDS]); // M
+    let key = |number| driver.data_key(format!("shard:{number}"), "cursor");
+    let keys = (0..SHARDS).map(key).collect::<Result<Vec<_>, _>>()?;
+    let mut writes = BTreeMap::new();
     let (mut next_round, mut drain_end) = (Tick::ZERO, None);
     loop {
         // Membership: each replica shares one lock, and reads its holders in each round.
@@ -101,12 +104,13 @@ pub(crate) fn work<H: Host>(
         // Assignment, work and hand-over.
         for (number, slot) in shards.iter_mut().enumerate() {
             let is_mine = owner(number, &members) == Some(me);
-            let key = || format!("cursor:{number}");
+            let key = &keys[number];
             if let Some(shard) = slot.take_if(|_| !is_mine) {
                 // The driver sends the release only after this write.
                 if mistake == ReleasesFirst { driver.release(shard.lock); } // M
                 if let Some(cursor) = shard.cursor {
-                    driver.fenced_write(shard.lock, key(), cursor.to_string())?;
+                    let write = driver.fenced_write(shard.lock, key, cursor.to_string())?;
+                    writes.insert(write, (number, cursor));
                 }
                 if mistake == WorksAfterRelease { driver.release(shard.lock); *slot = Some(shard); continue; } // M
                 driver.release(shard.lock);
@@ -119,10 +123,11 @@ pub(crate) fn work<H: Host>(
                     app.process(number, fence, *cursor);
                     *cursor += 1;
                     if *cursor % 4 == 0 {
-                        driver.fenced_write(shard.lock, key(), cursor.to_string())?;
+                        let write = driver.fenced_write(shard.lock, key, cursor.to_string())?;
+                        writes.insert(write, (number, *cursor));
                     }
                 } else if fence.is_some() && shard.read.is_none() {
-                    shard.read = Some(driver.fenced_read(key()));
+                    shard.read = Some(driver.fenced_read(key));
                 }
             } else if is_mine && is_due {
                 if mistake == NoFence { let lock = driver.acquire(format!("shard:{number}"), lease, Wait::Forever, Options::NONE)?; *slot = Some(Shard { lock, read: None, cursor: None }); continue; } // M
@@ -167,7 +172,17 @@ pub(crate) fn work<H: Host>(
                     members = others.chain(found.label).collect();
                 }
             }
-            // After a failed read, the next round reads again. A later write makes up for a failed one.
+            Step::Query(done) if let Some((number, cursor)) = writes.remove(&done.id) => {
+                match done.result {
+                    Ok(Answer::Written(WriteResult::Done)) => app.saved(number, cursor),
+                    Ok(Answer::Written(WriteResult::Outdated)) => {
+                        return Err("another lock writes to the key of a cursor".into());
+                    }
+                    // A later write makes up for this one.
+                    _ => {}
+                }
+            }
+            // After a failed read, the next round reads again.
             Step::Query(done) => {
                 let mut all = shards.iter_mut().flatten();
                 if let Some(shard) = all.find(|shard| shard.read == Some(done.id)) {

@@ -1,6 +1,8 @@
 //! Runs the example programs against real servers, and checks their output and the keys on the
 //! server.
 
+mod failovers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -12,7 +14,7 @@ use rustix::process::Signal;
 use tenure_support::assert_in_time;
 use tenure_support::servers::redis::faults::ServerFault;
 use tenure_support::{
-    Authority, Cluster, Cut, Failure, Proxy, Reply, Server, ServerVersion, Side, eventually,
+    Cluster, Cut, Failure, Proxy, Reply, Sentinels, Server, ServerVersion, Side, eventually,
     key_of, out_of_time, wait_until,
 };
 
@@ -191,44 +193,6 @@ fn poll_takes_its_settings_from_the_url() -> Outcome {
 }
 
 #[test]
-fn tls_takes_a_lock_only_from_a_server_with_the_right_certificate() -> Outcome {
-    let kind = ServerVersion::selected().pop().ok_or("no server")?;
-    let authority = Authority::new()?;
-    let certificate = authority.server(&["localhost"])?;
-    let server = Server::setup(kind).tls(&certificate, &authority, "no");
-    let server = server.start()?;
-    let port = server.addr().port().to_string();
-    let start = |host: &str, authority: &Authority| {
-        let file = authority.write(server.folder(), "trusted.pem")?;
-        let arguments = [host, &port, file.to_str().ok_or("no text")?, "a"];
-        Program::start(env!("CARGO_BIN_EXE_tls"), &arguments)
-    };
-    for (host, authority, reason) in [
-        ("localhost", &Authority::named("other")?, "UnknownIssuer"),
-        ("127.0.0.1", &authority, "not valid for name"),
-    ] {
-        let program = start(host, authority)?;
-        // An attempt may also fail at an address of `localhost` on which the server does not
-        // listen.
-        let line = program.wait_for_line("Connection(ConnectFailed { fault: Closed")?;
-        assert!(line.contains(reason), "{line}");
-    }
-    assert_eq!(server.client()?.calls("set")?, 0);
-    let program = start("localhost", &authority)?;
-    program.wait_for_line("held")?;
-    assert_eq!(program.end()?, 0);
-    Ok(())
-}
-
-#[test]
-fn page_shows_the_code_of_poll() {
-    let page = include_str!("../../../docs/event-loops.md");
-    let (_, rest) = page.split_once("```rust,ignore\n").unwrap();
-    let (code, _) = rest.split_once("```").unwrap();
-    assert!(include_str!("../src/bin/poll.rs").contains(code));
-}
-
-#[test]
 fn own_connection_keeps_a_lease_between_other_commands() -> Outcome {
     let path = env!("CARGO_BIN_EXE_own_connection");
     check_renewal_and_loss(path, Proxy::url)?;
@@ -367,23 +331,13 @@ fn embedded_opens_the_valve_while_it_holds() -> Outcome {
 }
 
 #[test]
-fn cluster_holds_leases_on_every_primary() -> Outcome {
-    let kind = ServerVersion::selected()
-        .pop()
-        .ok_or("no server is selected")?;
+fn leader_counts_with_each_kind_of_url() -> Outcome {
+    let kind = ServerVersion::selected().pop().ok_or("no server")?;
+    let (server, sentinels) = (Server::start(kind, &[])?, Sentinels::start(kind)?);
     let cluster = Cluster::setup(kind).shape(3, 0).start()?;
-    let address = cluster.node(0).addr().to_string();
-    let program = Program::start(env!("CARGO_BIN_EXE_cluster"), &[&address])?;
-    program.wait_for_line("30 held")?;
-    refuse_a_renewal(cluster.node(0))?;
-    program.wait_for_line("30 released")?;
-    assert_eq!(program.end()?, 0);
-    assert!(cluster.keys()?.is_empty());
-    let mut acquired = Vec::new();
-    for node in cluster.nodes() {
-        acquired.push(node.client()?.calls("set")?);
+    for url in [server.url(), sentinels.url(), cluster.url_with_seeds()] {
+        Program::start(env!("CARGO_BIN_EXE_leader"), &[&url])?.wait_for_line("2")?;
     }
-    assert!(acquired.iter().all(|count| *count > 0), "{acquired:?}");
     Ok(())
 }
 
@@ -403,7 +357,13 @@ fn shards_have_one_owner_through_a_kill_a_pause_and_a_drain() -> Outcome {
         wait_until("each shard has an owner, and each program a shard", || {
             for (owner, program) in programs.iter().enumerate() {
                 let shard = |line: String| (line.split(' ').nth(1).unwrap().to_owned(), owner);
-                owners.extend(program.lines.try_iter().map(shard));
+                owners.extend(
+                    program
+                        .lines
+                        .try_iter()
+                        .filter(|it| it.contains("item"))
+                        .map(shard),
+                );
             }
             owners.len() == 16 && BTreeSet::from_iter(owners.values()).len() == programs.len()
         });
