@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{fmt, mem};
 
 use tenure_client::internal::{
-    AnyStream, Encryption, Opening, encryption, invalid_input, step_driver_with_tls,
+    AnyStream, Encryption, Opening, encryption, invalid_input, is_tls_refusal, step_driver_with_tls,
 };
 use tenure_client::runtime::Endpoint;
 use tenure_client::system::{Clock, entropy};
@@ -19,6 +19,8 @@ use tenure_core::redis::{NodeAddress, NodeId};
 use tenure_core::{Driver, Host, Sleep};
 
 use poller::Poller;
+
+const TLS_REFUSAL: ErrorKind = ErrorKind::InvalidData;
 
 /// Creates a step driver for a program that has its own event loop. `config` can name one server,
 /// sentinels or a cluster, also with TLS. Nothing is sent before the first step.
@@ -167,11 +169,21 @@ impl Host for SystemHost {
         if let State::Opening(opening) = state {
             let result = ready!(opening.as_mut().poll(&mut Context::from_waker(&waker)));
             *state = State::Closed;
-            let name =
-                |error: io::Error| io::Error::new(error.kind(), format!("{endpoint}: {error}"));
+            let name = |error: io::Error| {
+                let kind = if is_tls_refusal(&error) {
+                    TLS_REFUSAL
+                } else {
+                    ErrorKind::Other
+                };
+                io::Error::new(kind, format!("{endpoint}: {error}"))
+            };
             *state = State::Open(result.map_err(name)?);
         }
         Poll::Ready(Ok(()))
+    }
+
+    fn is_tls_refusal(error: &io::Error) -> bool {
+        error.kind() == TLS_REFUSAL
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> Poll<io::Result<usize>> {

@@ -37,10 +37,10 @@ impl Held {
     /// ```
     ///
     /// # Errors
-    /// After [`Error::Unavailable`], [`Error::OutcomeUnknown`] or [`Error::Closed`], or if the future is
-    /// dropped, the value may have been stored. Nothing was stored after these:
-    /// - [`Error::Lost`] or [`Error::NotHeld`]: the lock has ended.
-    /// - [`Error::Misconfigured`]: the store, the lock, the key or the size does not fit.
+    /// - [`Error::Lost`] or [`Error::NotHeld`]: the lock has ended, and nothing was stored.
+    /// - [`Error::Misconfigured`]: the store, the lock, the key, the size or the replicas do not fit.
+    ///
+    /// After any error but the first two, or if the future is dropped, the value may have been stored.
     pub async fn fenced_write(
         &self,
         key: impl AsRef<[u8]>,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 #[cfg(feature = "_tls")]
 use super::tls::Connector;
 use crate::os::runtime::{Endpoint, Stream};
+use crate::types::error::TlsError;
 
 /// A [`Stream`] whose type is hidden.
 pub trait AnyStream: Stream {
@@ -42,6 +43,11 @@ impl Encryption {
         }
         boxed(dial)
     }
+}
+
+/// Returns whether connecting fails again until a certificate or a setting changes.
+pub fn is_tls_refusal(error: &io::Error) -> bool {
+    matches!(TlsError::inside(error), Some(TlsError::Permanent { .. }))
 }
 
 fn boxed<S: Stream>(dial: impl Future<Output = io::Result<S>> + Send + 'static) -> Opening {

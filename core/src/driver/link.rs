@@ -133,7 +133,7 @@ impl<P: Peer> Link<P> {
     }
 
     /// Connects or flushes, when the client has nothing to send.
-    pub(super) fn tend(&mut self, machine: &mut Machine<impl Host>, now: Tick) -> Progress {
+    pub(super) fn tend<H: Host>(&mut self, machine: &mut Machine<H>, now: Tick) -> Progress {
         match self.state {
             // The refused request was withdrawn. Only another write can tell a slow socket from a
             // dead one.
@@ -152,7 +152,11 @@ impl<P: Peer> Link<P> {
                 }
                 Poll::Ready(Err(error)) => {
                     self.abort(&mut machine.host);
-                    let (fault, text) = (ConnectionFault::ConnectFailed, error.to_string());
+                    let fault = match H::is_tls_refusal(&error) {
+                        true => ConnectionFault::TlsRefused,
+                        false => ConnectionFault::ConnectFailed,
+                    };
+                    let text = error.to_string();
                     self.peer
                         .fail(&mut machine.redis, now, fault, text.as_bytes());
                     Progress::Made

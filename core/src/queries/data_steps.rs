@@ -94,7 +94,7 @@ impl Queries {
             && let Some(window) = data.windows.get_mut(&server)
         {
             window.leave(room, args.round_trip);
-            args.value_len
+            (args.value_len.or(args.write_len()))
                 .into_iter()
                 .for_each(|it| window.handle_value(it));
             while let Some((next, room)) = window.next() {

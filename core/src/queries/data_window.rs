@@ -10,8 +10,8 @@ use super::QueryId;
 use crate::fenced_write::MAX_WRITE_SIZE;
 
 const MIN_SIZE: usize = 2 * MAX_WRITE_SIZE;
-/// What a read costs beside its value.
-const READ_OVERHEAD: usize = 64;
+/// A read takes at least this much room, because its value can be longer than all before.
+const MIN_VALUE_LEN: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub(super) struct DataWindow {
@@ -19,8 +19,8 @@ pub(super) struct DataWindow {
     used: usize,
     /// The steps that wait for room, with their lengths. A read has none.
     waiting: VecDeque<(QueryId, Option<usize>)>,
-    /// The length of a value that the next read is expected to return.
-    value_len: usize,
+    /// The longest value that was read or written. The next read is expected to return such a one.
+    longest_value: Option<usize>,
     shortest_round_trip: Duration,
     /// The shortest reply timeout on this connection, when steps last began to wait.
     timeout: Duration,
@@ -32,7 +32,7 @@ impl Default for DataWindow {
             size: MIN_SIZE,
             used: 0,
             waiting: VecDeque::new(),
-            value_len: MAX_WRITE_SIZE / 2,
+            longest_value: None,
             shortest_round_trip: Duration::MAX,
             timeout: Duration::MAX,
         }
@@ -88,11 +88,11 @@ impl DataWindow {
     }
 
     pub(super) fn handle_value(&mut self, len: usize) {
-        self.value_len = len.max(self.value_len / 2);
+        self.longest_value = self.longest_value.max(Some(len.max(MIN_VALUE_LEN)));
     }
 
     fn take_room(&mut self, len: Option<usize>) -> Option<usize> {
-        let room = len.unwrap_or(self.value_len + READ_OVERHEAD);
+        let room = len.or(self.longest_value).unwrap_or(MAX_WRITE_SIZE);
         (self.used == 0 || self.used + room <= self.size).then(|| {
             self.used += room;
             room
@@ -121,6 +121,16 @@ mod tests {
         }
         assert!(window.is_idle());
         (now_us / 1_000, longest_us / 1_000)
+    }
+
+    #[test]
+    fn reads_take_room_for_the_longest_value_so_far() {
+        for (values, count) in [(&[][..], 2), (&[0, 9], 32), (&[MAX_WRITE_SIZE, 0, 0, 0], 2)] {
+            let mut window = DataWindow::default();
+            values.iter().for_each(|len| window.handle_value(*len));
+            let enter = |number| window.enter(QueryId(number), None, || Duration::MAX);
+            assert_eq!((0..100).filter_map(enter).count(), count);
+        }
     }
 
     #[test]

@@ -115,8 +115,12 @@ fn tls_takes_many_requests_and_only_the_right_certificate() -> Outcome {
         ("localhost", &Authority::named("other")?),
         ("127.0.0.1", &authority),
     ] {
-        let is_refusal = |step| format!("{step:?}").contains("TLS refused");
-        run(&mut start(host, authority)?, is_refusal)?;
+        let mut driver = start(host, authority)?;
+        request(&mut driver, "a", Options::NONE)?;
+        run(
+            &mut driver,
+            |step| matches!(step, Step::Lock(event) if format!("{:?}", event.kind).contains("TlsRefused")),
+        )?;
     }
 
     let mut driver = start("localhost", &authority)?;

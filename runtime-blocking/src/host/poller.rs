@@ -32,8 +32,16 @@ pub(super) struct Poller {
 /// The sockets that a poller watches.
 pub(super) struct Sockets {
     registry: Registry,
-    /// For each token: whether its socket has had an event since it was last found empty.
-    flags: Mutex<Vec<Weak<AtomicBool>>>,
+    /// By the token of each socket.
+    flags: Mutex<Vec<Weak<Readiness>>>,
+}
+
+/// What the events of one socket have said.
+#[derive(Default)]
+pub(super) struct Readiness {
+    pub(super) has_had_event: AtomicBool,
+    /// A writable socket must not set this. On Windows, each empty read causes such an event.
+    pub(super) is_readable: AtomicBool,
 }
 
 struct Alarm(mio::Waker);
@@ -98,7 +106,9 @@ impl Poller {
             count += 1;
             self.is_woken |= event.token() == WAKER;
             if let Some(flag) = flags.get(event.token().0).and_then(Weak::upgrade) {
-                flag.store(true, Ordering::Relaxed);
+                let is_readable = event.is_readable() || event.is_read_closed() || event.is_error();
+                flag.is_readable.fetch_or(is_readable, Ordering::Relaxed);
+                flag.has_had_event.store(true, Ordering::Relaxed);
             }
         }
         // After the process was stopped, the call is interrupted although replies have arrived.
@@ -107,8 +117,7 @@ impl Poller {
 }
 
 impl Sockets {
-    /// Returns the flag that each event of the socket sets.
-    pub(super) fn add(&self, socket: &mut RawSocket) -> io::Result<Arc<AtomicBool>> {
+    pub(super) fn add(&self, socket: &mut RawSocket) -> io::Result<Arc<Readiness>> {
         let mut flags = lock(&self.flags);
         let free = flags.iter().position(|it| it.strong_count() == 0);
         let token = free.unwrap_or(flags.len());

@@ -3,19 +3,19 @@
 use std::future::{poll_fn, ready};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use mio::net::TcpStream;
 use tenure_client::internal::dial;
 use tenure_client::runtime::{Endpoint, Stream};
 
-use super::poller::Sockets;
+use super::poller::{Readiness, Sockets};
 use crate::raw_socket::RawSocket;
 
 pub(super) struct HostSocket {
     raw: RawSocket,
-    has_event: Arc<AtomicBool>,
+    readiness: Arc<Readiness>,
 }
 
 pub(super) async fn dial(sockets: Arc<Sockets>, endpoint: Endpoint) -> io::Result<HostSocket> {
@@ -42,15 +42,15 @@ pub(super) async fn dial(sockets: Arc<Sockets>, endpoint: Endpoint) -> io::Resul
 }
 
 async fn connect(sockets: &Sockets, mut raw: RawSocket) -> io::Result<HostSocket> {
-    let has_event = sockets.add(&mut raw)?;
+    let readiness = sockets.add(&mut raw)?;
     poll_fn(|_| -> Poll<io::Result<()>> {
-        match has_event.load(Ordering::Relaxed) && raw.is_connected()? {
+        match readiness.has_had_event.load(Ordering::Relaxed) && raw.is_connected()? {
             true => Poll::Ready(Ok(())),
             false => Poll::Pending,
         }
     })
     .await?;
-    Ok(HostSocket { raw, has_event })
+    Ok(HostSocket { raw, readiness })
 }
 
 impl Stream for HostSocket {
@@ -62,7 +62,7 @@ impl Stream for HostSocket {
     }
 
     fn try_read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        if !self.has_event.load(Ordering::Relaxed) {
+        if !self.readiness.is_readable.load(Ordering::Relaxed) {
             return Err(ErrorKind::WouldBlock.into());
         }
         let read = self.raw.read(bytes);
@@ -70,7 +70,7 @@ impl Stream for HostSocket {
             .as_ref()
             .is_err_and(|it| it.kind() == ErrorKind::WouldBlock)
         {
-            self.has_event.store(false, Ordering::Relaxed);
+            self.readiness.is_readable.store(false, Ordering::Relaxed);
         }
         read
     }

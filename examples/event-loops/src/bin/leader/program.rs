@@ -1,7 +1,6 @@
 use std::{error::Error, time::Duration};
 use tenure_blocking::{Config, SystemHost, step_driver};
 use tenure_core::{Answer, Driver, EventKind, Host, LeaseConfig, Options, Sleep, Step, Wait, WriteResult};
-
 const LEASE: Duration = Duration::from_secs(3);
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -31,6 +30,7 @@ fn lead<H: Host>(mut driver: Driver<H>, sleep: fn(&mut H, Sleep), issue: impl Fn
                     query = Some(driver.fenced_write(lock, &key, number.to_string())?);
                 }
                 Ok(Answer::Written(WriteResult::Done)) => issue(number),
+                Ok(Answer::Written(WriteResult::Outdated)) => return Err("another lock writes to this key".into()),
                 other => eprintln!("no number: {other:?}"),
             },
             Step::Sleep(how) => sleep(driver.host_mut(), how),
