@@ -20,6 +20,8 @@ use tenure_core::{Driver, Host, Sleep};
 
 use poller::Poller;
 
+/// A system call for each request would take a tenth of its time.
+const SECRETS_PER_CALL: usize = 64;
 const TLS_REFUSAL: ErrorKind = ErrorKind::InvalidData;
 
 /// Creates a step driver for a program that has its own event loop. `config` can name one server,
@@ -54,6 +56,7 @@ pub fn step_driver(config: &Config) -> Result<Driver<SystemHost>, Error> {
         poller: Poller::new().map_err(refused)?,
         encryption: encryption(config, &server)?,
         clock: Clock::new(),
+        secrets: Vec::new(),
         first: Connection::new(server),
         nodes: BTreeMap::new(),
         selected: None,
@@ -73,6 +76,7 @@ pub struct SystemHost {
     poller: Poller,
     encryption: Encryption,
     clock: Clock,
+    secrets: Vec<[u8; 16]>,
     /// The server of the URL.
     first: Connection,
     nodes: BTreeMap<NodeId, Connection>,
@@ -153,9 +157,12 @@ impl Host for SystemHost {
     }
 
     fn random(&mut self) -> [u8; 16] {
-        let mut bytes = [0; 16];
-        entropy(&mut bytes).expect("the system has given random bytes before");
-        bytes
+        if self.secrets.is_empty() {
+            self.secrets.resize(SECRETS_PER_CALL, [0; 16]);
+            let result = entropy(self.secrets.as_flattened_mut());
+            result.expect("the system has given random bytes before");
+        }
+        self.secrets.pop().expect("it was just filled")
     }
 
     fn connect(&mut self) -> Poll<io::Result<()>> {

@@ -14,7 +14,7 @@ use crate::raw_socket::{INTEREST, RawSocket};
 
 const WAKER: Token = Token(usize::MAX);
 const MAX_EVENTS: usize = 256;
-/// The steps for one batch of events need no system call each. This is far below any timeout.
+/// The steps right after a sleep need no further system call. This is far below any timeout.
 const FRESH_FOR: Duration = Duration::from_micros(50);
 
 pub(super) struct Poller {
