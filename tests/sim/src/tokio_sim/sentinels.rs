@@ -1,9 +1,11 @@
 //! Three sentinels, and the failovers in which two primaries run at once.
 
 use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_core::time::Tick;
+use tokio::sync::Notify;
 
 use super::failover::update_replicas;
 use super::fault_plan::NAMES;
@@ -51,6 +53,8 @@ pub(super) struct Sentinels {
     /// The replica of the service that is cut off, and the epoch of the primary beside it.
     isolated: Option<(&'static str, u64)>,
     pub(super) is_switching: bool,
+    /// Wakes the connections of the sentinels, which a command to a primary does not concern.
+    pub(super) changed: Arc<Notify>,
 }
 
 impl Sentinels {
@@ -72,6 +76,7 @@ impl Sentinels {
             old_primary: None,
             isolated: None,
             is_switching: false,
+            changed: Arc::default(),
         }
     }
 
@@ -207,6 +212,8 @@ impl TokioSim {
         let what = self.state().switch(step);
         self.log_server_fault(&what);
         self.server_changed.notify_waiters();
+        let changed = Arc::clone(&self.state().sentinels.changed);
+        changed.notify_waiters();
         // A partition holds back the bytes of their connections.
         NAMES
             .into_iter()

@@ -1,6 +1,7 @@
 //! Serves connections with the simulated server.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tenure_core::time::Tick;
@@ -139,6 +140,10 @@ impl TokioSim {
     async fn serve(&self, place: Place, id: usize, mut socket: impl Socket) -> io::Result<()> {
         let restarts = || self.with_server_at(place, |fake| fake.server.restarts);
         let restarts_at_start = restarts()?;
+        let changes = match place {
+            Place::Primary(_) => Arc::clone(&self.server_changed),
+            Place::Sentinel(_) => Arc::clone(&self.state().sentinels.changed),
+        };
         let mut input = Vec::new();
         let mut session = Session {
             id,
@@ -161,7 +166,7 @@ impl TokioSim {
                 }
             }
             // Listen before the write, so that no change during the write is missed.
-            let changed = self.server_changed.notified();
+            let changed = changes.notified();
             let output = self.with_server_at(place, |fake| fake.received(id))?;
             if !output.is_empty() {
                 self.add_to_trace(id, '<', &output);
