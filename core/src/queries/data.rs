@@ -6,6 +6,7 @@ use core::fmt;
 use core::time::Duration;
 
 use super::Answer;
+use super::data_window::Room;
 use crate::error::Failure;
 use crate::fenced_write::{FencedWrite, WriteResult};
 use crate::leases::LeaseId;
@@ -24,11 +25,9 @@ pub struct DataArgs {
     /// The replicas that the lock of a write asks for.
     pub(super) replicas: Demand,
     /// The server in whose window the step has taken room, and how much.
-    pub(super) room: Option<(u32, usize)>,
-    /// How long the reply has taken.
-    pub(super) round_trip: Option<Duration>,
-    /// The length of the value that a read has returned.
-    pub(super) value_len: Option<usize>,
+    pub(super) room: Option<(u32, Room)>,
+    /// How long the reply has taken, and the length of the write or of the value that was read.
+    pub(super) reply: Option<(Duration, usize)>,
 }
 
 impl DataArgs {
@@ -64,8 +63,7 @@ impl DataArgs {
             may_have_run: false,
             replicas: None,
             room: None,
-            round_trip: None,
-            value_len: None,
+            reply: None,
         }
     }
 
@@ -89,10 +87,8 @@ impl DataArgs {
         reply: &Value<'_>,
         round_trip: Duration,
     ) -> Option<Result<Answer, Failure>> {
-        self.round_trip = Some(round_trip);
-        if self.writer.is_none() {
-            self.value_len = Some(reply.as_bytes().map_or(0, <[u8]>::len));
-        }
+        let len = self.write_len().or(reply.as_bytes().map(<[u8]>::len));
+        self.reply = Some((round_trip, len.unwrap_or(0)));
         Some(Ok(match (self.writer, reply) {
             (Some(_), _) => match WriteResult::of(reply.as_int()?)? {
                 // The lock may have ended between the two attempts.

@@ -93,10 +93,7 @@ impl Queries {
         if let Some((server, room)) = args.room
             && let Some(window) = data.windows.get_mut(&server)
         {
-            window.leave(room, args.round_trip);
-            (args.value_len.or(args.write_len()))
-                .into_iter()
-                .for_each(|it| window.handle_value(it));
+            window.leave(room, args.reply);
             while let Some((next, room)) = window.next() {
                 match self.pending.get_mut(&next).map(|it| &mut it.step) {
                     Some(QueryStep::Data(args)) => args.room = Some((server, room)),

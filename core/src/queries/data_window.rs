@@ -1,7 +1,8 @@
 //! Limits the bytes of fenced writes and reads that are on their way to one server.
 //!
-//! A socket takes megabytes at once, and a renewal behind them would miss its reply timeout. The
-//! limit grows while replies come quickly, so a fast link with a long round trip is still filled.
+//! A socket takes megabytes at once, and a renewal behind them would miss its reply timeout. Each
+//! reply shows how much the link carries at least, and the limit follows that. So a fast link with a
+//! long round trip is still filled.
 
 use alloc::collections::VecDeque;
 use core::time::Duration;
@@ -10,8 +11,11 @@ use super::QueryId;
 use crate::fenced_write::MAX_WRITE_SIZE;
 
 const MIN_SIZE: usize = 2 * MAX_WRITE_SIZE;
+const MAX_SIZE: usize = 64 << 20;
 /// A read takes at least this much room, because its value can be longer than all before.
-const MIN_VALUE_LEN: usize = 1024;
+const MIN_VALUE_LEN: usize = 256;
+/// The speed that a link is taken to have until it has shown more or less: 2 Mbit/s.
+const BYTES_PER_MS: u128 = 250;
 
 #[derive(Clone, Debug)]
 pub(super) struct DataWindow {
@@ -22,8 +26,17 @@ pub(super) struct DataWindow {
     /// The longest value that was read or written. The next read is expected to return such a one.
     longest_value: Option<usize>,
     shortest_round_trip: Duration,
-    /// The shortest reply timeout on this connection, when steps last began to wait.
+    /// The shortest reply timeout on this connection, when the last burst began.
     timeout: Duration,
+    is_in_burst: bool,
+}
+
+/// What a step has taken of its window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Room {
+    len: usize,
+    /// The same, with the steps that were on their way before it.
+    total_len: usize,
 }
 
 impl Default for DataWindow {
@@ -34,7 +47,8 @@ impl Default for DataWindow {
             waiting: VecDeque::new(),
             longest_value: None,
             shortest_round_trip: Duration::MAX,
-            timeout: Duration::MAX,
+            timeout: Duration::ZERO,
+            is_in_burst: false,
         }
     }
 }
@@ -52,71 +66,93 @@ impl DataWindow {
         id: QueryId,
         len: Option<usize>,
         timeout: impl FnOnce() -> Duration,
-    ) -> Option<usize> {
-        if self.waiting.is_empty() {
-            if let Some(room) = self.take_room(len) {
-                return Some(room);
-            }
-            self.timeout = timeout();
+    ) -> Option<Room> {
+        if !self.is_in_burst && self.used + self.room_for(len) > MIN_SIZE {
+            self.begin_burst(timeout());
+        }
+        if self.waiting.is_empty()
+            && let Some(room) = self.take_room(len)
+        {
+            return Some(room);
         }
         self.waiting.push_back((id, len));
         None
     }
 
     /// Returns the first step that waits, and the room that it has taken, if there is enough.
-    pub(super) fn next(&mut self) -> Option<(QueryId, usize)> {
+    pub(super) fn next(&mut self) -> Option<(QueryId, Room)> {
         let (id, len) = *self.waiting.front()?;
         let room = self.take_room(len)?;
         self.waiting.pop_front();
         Some((id, room))
     }
 
-    /// Gives back the room of a step. `round_trip` is `None` if it got no reply.
-    pub(super) fn leave(&mut self, room: usize, round_trip: Option<Duration>) {
-        self.used -= room;
-        let Some(round_trip) = round_trip else {
+    /// Gives back the room of a step. `reply` has its round trip and its true length, if it got one.
+    pub(super) fn leave(&mut self, room: Room, reply: Option<(Duration, usize)>) {
+        self.used -= room.len;
+        self.is_in_burst &= self.used > 0 || !self.waiting.is_empty();
+        let Some((round_trip, len)) = reply else {
             return;
         };
+        let len = len.max(MIN_VALUE_LEN);
+        self.longest_value = self.longest_value.max(Some(len));
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
-        // A delay shows only a round trip later, when the size has doubled again.
-        let spare = self.timeout.saturating_sub(self.shortest_round_trip);
-        if round_trip - self.shortest_round_trip > spare / 8 {
-            self.size = self.size.saturating_sub(room / 2).max(MIN_SIZE);
+
+        // A renewal keeps half of its time to spare.
+        let allowed = self.shortest_round_trip / 2 + self.timeout / 2;
+        let carried = room.total_len as u128 * len.min(room.len) as u128 / room.len as u128;
+        let fitting = window_size(carried * allowed.as_micros() / round_trip.as_micros().max(1));
+        if round_trip > allowed {
+            self.size = fitting.min(self.size);
         } else if !self.waiting.is_empty() {
-            self.size += room;
+            // A link with a rate limit lets the first bytes through at full speed.
+            self.size = fitting.clamp(self.size, self.size + 3 * room.len);
         }
     }
 
-    pub(super) fn handle_value(&mut self, len: usize) {
-        self.longest_value = self.longest_value.max(Some(len.max(MIN_VALUE_LEN)));
+    /// What the link has shown holds only for the same timeout.
+    fn begin_burst(&mut self, timeout: Duration) {
+        self.is_in_burst = true;
+        if core::mem::replace(&mut self.timeout, timeout) != timeout {
+            self.size = window_size(timeout.as_millis() * BYTES_PER_MS);
+        }
     }
 
-    fn take_room(&mut self, len: Option<usize>) -> Option<usize> {
-        let room = len.or(self.longest_value).unwrap_or(MAX_WRITE_SIZE);
-        (self.used == 0 || self.used + room <= self.size).then(|| {
-            self.used += room;
-            room
+    fn room_for(&self, len: Option<usize>) -> usize {
+        len.or(self.longest_value).unwrap_or(MAX_WRITE_SIZE)
+    }
+
+    fn take_room(&mut self, len: Option<usize>) -> Option<Room> {
+        let len = self.room_for(len);
+        let total_len = self.used + len;
+        (self.used == 0 || total_len <= self.size).then(|| {
+            self.used = total_len;
+            Room { len, total_len }
         })
     }
+}
+
+fn window_size(bytes: u128) -> usize {
+    bytes.clamp(MIN_SIZE as u128, MAX_SIZE as u128) as usize
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Sends 1,000 large values over a link. Returns the whole time and the longest round trip, in
+    /// Sends 1,000 writes of this length over a link. Returns the whole time and the longest round trip, in
     /// milliseconds.
-    fn burst(bytes_per_ms: u64, latency_ms: u64) -> (u64, u64) {
+    fn burst(len: usize, bytes_per_ms: u64, latency_ms: u64) -> (u64, u64) {
         let mut window = DataWindow::default();
         let timeout = || Duration::from_millis(270);
-        let enter = |number| window.enter(QueryId(number), Some(MAX_WRITE_SIZE), timeout);
+        let enter = |number| window.enter(QueryId(number), Some(len), timeout);
         let mut sent = VecDeque::from_iter((0..1_000).filter_map(enter).map(|room| (0, room)));
         let (mut link_free_us, mut now_us, mut longest_us) = (0, 0, 0);
         while let Some((sent_us, room)) = sent.pop_front() {
-            link_free_us = link_free_us.max(sent_us) + room as u64 * 1_000 / bytes_per_ms;
+            link_free_us = link_free_us.max(sent_us) + len as u64 * 1_000 / bytes_per_ms;
             now_us = link_free_us + latency_ms * 1_000;
             longest_us = longest_us.max(now_us - sent_us);
-            window.leave(room, Some(Duration::from_micros(now_us - sent_us)));
+            window.leave(room, Some((Duration::from_micros(now_us - sent_us), len)));
             sent.extend(core::iter::from_fn(|| window.next()).map(|(_, room)| (now_us, room)));
         }
         assert!(window.is_idle());
@@ -125,18 +161,31 @@ mod tests {
 
     #[test]
     fn reads_take_room_for_the_longest_value_so_far() {
-        for (values, count) in [(&[][..], 2), (&[0, 9], 32), (&[MAX_WRITE_SIZE, 0, 0, 0], 2)] {
+        for (values, count) in [
+            (&[][..], 2),
+            (&[0, 9], 128),
+            (&[MAX_WRITE_SIZE, 0, 0, 0], 2),
+        ] {
             let mut window = DataWindow::default();
-            values.iter().for_each(|len| window.handle_value(*len));
-            let enter = |number| window.enter(QueryId(number), None, || Duration::MAX);
-            assert_eq!((0..100).filter_map(enter).count(), count);
+            for len in values {
+                let room = window.enter(QueryId(0), None, || Duration::ZERO).unwrap();
+                window.leave(room, Some((Duration::from_millis(1), *len)));
+            }
+            let enter = |number| window.enter(QueryId(number), None, || Duration::ZERO);
+            assert_eq!((0..200).filter_map(enter).count(), count);
         }
+    }
+
+    #[test]
+    fn burst_of_small_writes_on_a_fast_link_takes_few_round_trips() {
+        let (whole_ms, _) = burst(700, 125_000, 50);
+        assert!(whole_ms < 160, "{whole_ms}");
     }
 
     #[test]
     fn burst_fills_the_link_and_leaves_a_renewal_its_time() {
         for (bytes_per_ms, latency_ms) in [(1_250, 0), (1_250, 100), (12_500, 1), (12_500, 40)] {
-            let (whole_ms, longest_ms) = burst(bytes_per_ms, latency_ms);
+            let (whole_ms, longest_ms) = burst(MAX_WRITE_SIZE, bytes_per_ms, latency_ms);
             let link_ms = 1_000 * MAX_WRITE_SIZE as u64 / bytes_per_ms;
             assert!(
                 whole_ms < link_ms + 10 * latency_ms + 50,
