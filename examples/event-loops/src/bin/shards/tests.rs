@@ -5,22 +5,26 @@ mod mistakes;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tenure_core::{Driver, Sleep};
+use tenure_core::Sleep;
 use tenure_sim::{FaultTest, SimHost, check_and_shrink, now, spend};
 
-use crate::worker::{App, LEASE, SHARDS, work};
+use crate::worker::{App, LEASE, ROUND, SHARDS, work};
 
 const FAULTS_END: Duration = LEASE.saturating_mul(30);
 /// From here on, no shard may move.
 const SETTLED: Duration = LEASE.saturating_mul(33);
+/// Here all replicas are told to stop. The test ends 2 s later.
+const STOP: Duration = SETTLED.saturating_add(Duration::from_secs(4));
 
 /// What the items of one shard have shown.
 #[derive(Default)]
 struct Shard {
     fence: u64,
     next_item: u64,
+    last_item: u64,
     saved: u64,
     owner: String,
     worked_at: Duration,
@@ -37,7 +41,7 @@ impl App<SimHost> for Mock<'_> {
     }
 
     fn must_stop(&mut self, host: &SimHost) -> bool {
-        host.must_stop()
+        host.must_stop() || now() >= STOP
     }
 
     fn saved(&mut self, number: usize, cursor: u64) {
@@ -55,10 +59,15 @@ impl App<SimHost> for Mock<'_> {
             fence == shard.fence || now() < SETTLED,
             "a shard moves without a fault"
         );
+        assert!(
+            shard.worked_at < SETTLED || now() < shard.worked_at + ROUND + ROUND / 10,
+            "a round is late without a fault"
+        );
         let next_item = shard.next_item.max(cursor + 1);
         *shard = Shard {
             fence,
             next_item,
+            last_item: cursor,
             saved: shard.saved,
             owner: self.me.clone(),
             worked_at: now(),
@@ -72,46 +81,56 @@ impl App<SimHost> for Mock<'_> {
 
 fn check(
     seed: u64,
-    work: impl Fn(Driver<SimHost>, &mut Mock<'_>, &str) -> Result<(), Box<dyn Error>> + Sync,
+    work: impl Fn(SimHost, &mut Mock<'_>, &str) -> Result<(), Box<dyn Error>> + Sync,
 ) {
     let shards = Mutex::default();
-    let sim = FaultTest::new(LEASE)
+    let stopped = AtomicUsize::new(0);
+    FaultTest::new(LEASE)
         .duration(FAULTS_END)
         .sentinels()
         .server_errors()
         .run_loop(seed, |host| {
             let me = host.name().to_owned();
-            let driver = host.config().step_driver(host)?;
             work(
-                driver,
+                host,
                 &mut Mock {
                     shards: &shards,
                     me: me.clone(),
                 },
                 &me,
             )
+            .inspect(|()| {
+                if now() >= STOP {
+                    stopped.fetch_add(1, Ordering::Relaxed);
+                }
+            })
         });
 
     let shards = shards.into_inner().unwrap();
     assert!(
-        shards.iter().all(|it| it.worked_at + LEASE > sim.now()),
+        shards.iter().all(|it| it.worked_at + LEASE > STOP),
         "a shard has no owner"
     );
     let owners = BTreeSet::from_iter(shards.iter().map(|it| &it.owner));
     assert!(owners.len() == 3, "a replica has no shard");
+    assert!(stopped.into_inner() == 3, "a stop is slow without a fault");
+    assert!(
+        shards.iter().all(|it| it.saved == it.last_item + 1),
+        "a stop without a fault leaves an item unsaved"
+    );
+}
+
+fn correct_worker(host: SimHost, app: &mut Mock<'_>, me: &str) -> Result<(), Box<dyn Error>> {
+    work(host.config().step_driver(host)?, app, me)
 }
 
 #[test]
 fn each_shard_has_one_owner() {
-    check_and_shrink(0..3, |seed| {
-        check(seed, |driver, app, me| work(driver, app, me))
-    });
+    check_and_shrink(0..3, |seed| check(seed, correct_worker));
 }
 
 #[test]
 #[ignore = "takes minutes: `cargo xtask verify services`"]
 fn each_shard_has_one_owner_with_many_seeds() {
-    check_and_shrink(0..1_000, |seed| {
-        check(seed, |driver, app, me| work(driver, app, me))
-    });
+    check_and_shrink(0..1_000, |seed| check(seed, correct_worker));
 }

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
+use std::ops::Range;
 use std::panic::catch_unwind;
+use std::thread;
 
+use tenure_client::Config;
 use tenure_core::{
-    Answer, Driver, EventKind, Host, LeaseConfig, LockEvent, Options, Query, QueryResult, Step,
-    Tick, Wait, WriteResult,
+    Answer, Driver, EventKind, Host, LeaseConfig, LockEvent, Query, QueryResult, Step, Tick, Wait,
+    WriteResult,
 };
 
 use super::check;
@@ -15,42 +18,99 @@ use Mistake::*;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Mistake {
-    Nothing,
+    /// Checks all fences once for each frame, and not before each item.
+    ChecksFencesOnce,
+    /// Takes the fence from the grant, and works on after a loss.
+    IgnoresLoss,
+    /// Uses the fence of a shard's first grant for its later ones.
+    KeepsFirstFence,
+    /// Reads the cursor when it asks for the lock.
+    ReadsBeforeGrant,
+    /// Takes a failed read as an empty shard.
+    FailedReadIsEmpty,
+    /// Never repeats a failed read.
+    NeverReadsAgain,
+    /// Takes a refused or failed write as saved.
+    FailedWriteIsSaved,
+    /// Hands a shard over without a last save.
+    NoLastSave,
+    /// Releases a shard before its last save.
     ReleasesFirst,
+    /// Returns at the signal to stop, before its releases are sent.
     NoDrain,
-    WorksAfterRelease,
+    /// Does not release a lost lock.
+    KeepsLostLock,
+    /// Leaves a lost shard in its slot, and so never asks for it again. Its last save then fails.
+    NeverAsksAgain,
+    /// Sleeps as long as the driver allows, and forgets its own next round.
+    ForgetsOwnTimer,
+    /// Sleeps for a fixed time, whatever the driver asks.
+    Oversleeps,
+    /// Has `replicas=0` in the URL of the sentinels.
+    NoReplicas,
+}
+
+/// Each of these fails at least half of the seeds.
+const FOUND: &[Mistake] = &[
     IgnoresLoss,
     KeepsFirstFence,
-    NoFence,
-    ForgetsTimer,
+    ReadsBeforeGrant,
+    FailedReadIsEmpty,
+    FailedWriteIsSaved,
+    NoLastSave,
+    ReleasesFirst,
+    NoDrain,
+    KeepsLostLock,
     NeverAsksAgain,
+    ForgetsOwnTimer,
+    Oversleeps,
+    NoReplicas,
+];
+
+/// Each of these fails fewer.
+const MISSED: &[Mistake] = &[
+    // It shows only if a pause begins within the few milliseconds of a frame, and lasts until
+    // another replica has worked on a later shard of that frame.
+    ChecksFencesOnce,
+    // The next deploy, crash or loss ends the stall. Until the faults end, a stalled shard looks
+    // like one whose owner cannot reach the server.
+    NeverReadsAgain,
+];
+
+const URL_WITHOUT_REPLICAS: &str =
+    "redis+sentinel://sentinel-0,sentinel-1,sentinel-2/main?replicas=0";
+
+fn fails(seed: u64, mistake: Option<Mistake>) -> bool {
+    let run = || {
+        check(seed, |host, app, me| {
+            let config = match mistake {
+                Some(NoReplicas) => Config::from_url(URL_WITHOUT_REPLICAS)?.label(me),
+                _ => host.config(),
+            };
+            work(config.step_driver(host)?, app, mistake, me)
+        })
+    };
+    catch_unwind(run).is_err()
+}
+
+/// Returns how many of 20 seeds fail.
+fn count(mistake: Option<Mistake>) -> usize {
+    let count = |seeds: Range<u64>| seeds.filter(|seed| fails(*seed, mistake)).count();
+    let total = thread::scope(|scope| {
+        let other = scope.spawn(|| count(0..10));
+        count(10..20) + other.join().unwrap()
+    });
+    println!("{mistake:?} fails {total} of 20 seeds");
+    total
 }
 
 #[test]
-#[ignore = "takes a minute: `cargo xtask verify services`"]
-fn each_mistake_fails_at_least_half_of_the_seeds() {
-    let mistakes = [
-        Nothing,
-        ReleasesFirst,
-        NoDrain,
-        WorksAfterRelease,
-        IgnoresLoss,
-        KeepsFirstFence,
-        NoFence,
-        ForgetsTimer,
-        NeverAsksAgain,
-    ];
-    let counts = mistakes.map(|mistake| {
-        let fails = |seed: &u64| {
-            catch_unwind(|| check(*seed, |driver, app, me| work(driver, app, mistake, me))).is_err()
-        };
-        (mistake, (0..20).filter(fails).count())
-    });
-    println!("{counts:?}");
-    assert!(
-        counts[0].1 == 0 && counts[1..].iter().all(|(_, count)| *count >= 10),
-        "{counts:?}"
-    );
+#[ignore = "takes two minutes: `cargo xtask verify services`"]
+fn each_mistake_fails_half_of_the_seeds_or_is_listed_as_missed() {
+    assert_eq!(count(None), 0, "the correct worker fails");
+    let all = FOUND.iter().chain(MISSED).copied();
+    let missed = Vec::from_iter(all.filter(|mistake| count(Some(*mistake)) < 10));
+    assert_eq!(missed, MISSED);
 }
 
 #[test]
@@ -72,7 +132,7 @@ fn copy_differs_from_the_worker_only_in_its_marked_lines() {
 pub(crate) fn work<H: Host>(
     mut driver: Driver<H>,
     app: &mut impl App<H>,
-    mistake: Mistake, // M
+    mistake: Option<Mistake>, // M
     me: &str,
 ) -> Result<(), Box<dyn Error>> {
     let lease = LeaseConfig::new(LEASE);
@@ -102,23 +162,24 @@ pub(crate) fn work<H: Host>(
         }
 
         // Assignment, work and hand-over.
+        let fences = (mistake == Some(ChecksFencesOnce)).then(|| shards.each_ref().map(|it| driver.fence(it.as_ref()?.lock))); // M
         for (number, slot) in shards.iter_mut().enumerate() {
             let is_mine = owner(number, &members) == Some(me);
             let key = &keys[number];
             if let Some(shard) = slot.take_if(|_| !is_mine) {
                 // The driver sends the release only after this write.
-                if mistake == ReleasesFirst { driver.release(shard.lock); } // M
+                if mistake == Some(ReleasesFirst) { driver.release(shard.lock); } // M
+                if mistake == Some(NoLastSave) { driver.release(shard.lock); continue; } // M
                 if let Some(cursor) = shard.cursor {
                     let write = driver.fenced_write(shard.lock, key, cursor.to_string())?;
                     writes.insert(write, (number, cursor));
                 }
-                if mistake == WorksAfterRelease { driver.release(shard.lock); *slot = Some(shard); continue; } // M
                 driver.release(shard.lock);
             } else if let (Some(shard), true) = (slot.as_mut(), is_due) {
                 let fence = driver.fence(shard.lock);
-                let fence = if mistake == IgnoresLoss { grants.get(&shard.lock).copied() } else { fence }; // M
-                let fence = if mistake == KeepsFirstFence { fence.map(|it| *first_fences[number].get_or_insert(it)) } else { fence }; // M
-                let fence = if mistake == NoFence { driver.is_held(shard.lock).then_some(0) } else { fence }; // M
+                let fence = if mistake == Some(IgnoresLoss) { grants.get(&shard.lock).copied() } else { fence }; // M
+                let fence = if mistake == Some(KeepsFirstFence) { fence.map(|it| *first_fences[number].get_or_insert(it)) } else { fence }; // M
+                let fence = fences.map_or(fence, |all| all[number]); // M
                 if let (Some(fence), Some(cursor)) = (fence, &mut shard.cursor) {
                     app.process(number, fence, *cursor);
                     *cursor += 1;
@@ -130,15 +191,15 @@ pub(crate) fn work<H: Host>(
                     shard.read = Some(driver.fenced_read(key));
                 }
             } else if is_mine && is_due {
-                if mistake == NoFence { let lock = driver.acquire(format!("shard:{number}"), lease, Wait::Forever, Options::NONE)?; *slot = Some(Shard { lock, read: None, cursor: None }); continue; } // M
                 let lock =
                     driver.acquire(format!("shard:{number}"), lease, Wait::Forever, OWNER)?;
                 let (read, cursor) = (None, None);
+                let read = if mistake == Some(ReadsBeforeGrant) { Some(driver.fenced_read(key)) } else { read }; // M
                 *slot = Some(Shard { lock, read, cursor });
             }
         }
 
-        if mistake == NoDrain && drain_end.is_some() { return Ok(()); } // M
+        if mistake == Some(NoDrain) && drain_end.is_some() { return Ok(()); } // M
         match driver.step() {
             // Asking again does not help with a wrong password or a missing right.
             Step::Lock(LockEvent {
@@ -149,14 +210,15 @@ pub(crate) fn work<H: Host>(
                 result: Err(error), ..
             }) if is_refusal(error.failure) => return Err(error.into()),
             Step::Lock(LockEvent { id, kind: EventKind::Acquired { fence: Some(fence), .. } }) => drop(grants.insert(id, fence)), // M
-            Step::Lock(LockEvent { id, kind: EventKind::Released { .. } }) => shards.iter_mut().for_each(|it| _ = it.take_if(|it| it.lock == id)), // M
-            Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == IgnoresLoss && member != Some(id) => {} // M
-            Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == NeverAsksAgain && member != Some(id) => driver.release(id), // M
+            Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == Some(IgnoresLoss) && member != Some(id) => {} // M
+            Step::Lock(LockEvent { id, kind: EventKind::Lost { .. } }) if mistake == Some(NeverAsksAgain) && member != Some(id) => driver.release(id), // M
             // The next round asks for the lock again.
             Step::Lock(event)
                 if matches!(event.kind, EventKind::Lost { .. } | EventKind::Failed(_)) =>
             {
+                if mistake != Some(KeepsLostLock) { // M
                 driver.release(event.id);
+                } // M
                 member.take_if(|lock| *lock == event.id);
                 for slot in &mut shards {
                     slot.take_if(|shard| shard.lock == event.id);
@@ -178,6 +240,7 @@ pub(crate) fn work<H: Host>(
                     Ok(Answer::Written(WriteResult::Outdated)) => {
                         return Err("another lock writes to the key of a cursor".into());
                     }
+                    _ if mistake == Some(FailedWriteIsSaved) => app.saved(number, cursor), // M
                     // A later write makes up for this one.
                     _ => {}
                 }
@@ -186,6 +249,8 @@ pub(crate) fn work<H: Host>(
             Step::Query(done) => {
                 let mut all = shards.iter_mut().flatten();
                 if let Some(shard) = all.find(|shard| shard.read == Some(done.id)) {
+                    if mistake == Some(NeverReadsAgain) && done.result.is_err() { continue; } // M
+                    if mistake == Some(FailedReadIsEmpty) && done.result.is_err() { shard.cursor = Some(0); } // M
                     shard.read = None;
                     if let Ok(Answer::Value(value)) = done.result {
                         shard.cursor =
@@ -200,8 +265,9 @@ pub(crate) fn work<H: Host>(
                 if drain_end.is_some() && (driver.is_idle() || left.is_zero()) {
                     return Ok(());
                 }
+                let left = if mistake == Some(ForgetsOwnTimer) && drain_end.is_none() { sleep.at_most } else { left }; // M
                 sleep.at_most = sleep.at_most.min(left);
-                if mistake == ForgetsTimer && !sleep.at_most.is_zero() { sleep.at_most = 5 * ROUND; } // M
+                if mistake == Some(Oversleeps) && !sleep.at_most.is_zero() { sleep.at_most = 5 * ROUND; } // M
                 app.sleep(driver.host_mut(), sleep);
             }
             _ => {}
