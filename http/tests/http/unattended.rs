@@ -238,8 +238,9 @@ async fn work_in_a_transaction_does_not_outlive_an_outer_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn in_transaction_reports_how_each_call_has_ended() {
+    type End = (Option<Origin>, bool);
     #[derive(Clone, Default)]
-    struct Ends(Arc<std::sync::Mutex<Vec<(Option<Origin>, bool)>>>);
+    struct Ends(Arc<std::sync::Mutex<Vec<End>>>);
 
     impl Observer for Ends {
         fn event(&self, event: &Event<'_>) {

@@ -1,4 +1,4 @@
-//! The same functions for connections of [sqlx](::sqlx).
+//! The same functions for connections of sqlx.
 //!
 //! The pool of sqlx does not release these locks. If [`lock_with`] is dropped, it closes a
 //! `PoolConnection`, but cannot reach one behind `&mut *connection` or a transaction. And a task can

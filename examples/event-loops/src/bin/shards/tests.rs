@@ -132,5 +132,9 @@ fn each_shard_has_one_owner() {
 #[test]
 #[ignore = "takes minutes: `cargo xtask verify services`"]
 fn each_shard_has_one_owner_with_many_seeds() {
-    check_and_shrink(0..1_000, |seed| check(seed, correct_worker));
+    let half = |seeds| check_and_shrink(seeds, |seed| check(seed, correct_worker));
+    std::thread::scope(|scope| {
+        scope.spawn(|| half(0..500));
+        half(500..1_000);
+    });
 }
