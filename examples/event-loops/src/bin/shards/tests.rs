@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tenure_core::Sleep;
+use tenure_core::{Host, Sleep};
 use tenure_sim::{FaultTest, SimHost, check_and_shrink, now, spend};
 
 use crate::worker::{App, LEASE, ROUND, SHARDS, work};
@@ -33,11 +33,15 @@ struct Shard {
 struct Mock<'a> {
     shards: &'a Mutex<[Shard; SHARDS]>,
     me: String,
+    /// On the replica's own clock, because `now` moves in steps of 100 ms.
+    woke_at: Duration,
+    rounds_at: [Duration; SHARDS],
 }
 
 impl App<SimHost> for Mock<'_> {
     fn sleep(&mut self, host: &mut SimHost, sleep: Sleep) {
         host.sleep(sleep);
+        self.woke_at = host.uptime();
     }
 
     fn must_stop(&mut self, host: &SimHost) -> bool {
@@ -59,8 +63,9 @@ impl App<SimHost> for Mock<'_> {
             fence == shard.fence || now() < SETTLED,
             "a shard moves without a fault"
         );
+        let last_round_at = std::mem::replace(&mut self.rounds_at[number], self.woke_at);
         assert!(
-            shard.worked_at < SETTLED || now() < shard.worked_at + ROUND + ROUND / 10,
+            shard.worked_at < SETTLED || self.woke_at < last_round_at + ROUND + ROUND / 10,
             "a round is late without a fault"
         );
         let next_item = shard.next_item.max(cursor + 1);
@@ -96,6 +101,8 @@ fn check(
                 &mut Mock {
                     shards: &shards,
                     me: me.clone(),
+                    woke_at: Duration::ZERO,
+                    rounds_at: Default::default(),
                 },
                 &me,
             )
