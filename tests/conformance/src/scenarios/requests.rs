@@ -524,7 +524,7 @@ async fn rule_s10_key_of_another_type_ends_the_wait_with_an_error(test: TestCont
         assert!(matches!(error, Error::Misconfigured(_)) && !error.is_retryable());
         let text = error.to_string();
         assert!(
-            text.contains("WRONGTYPE") && text.contains("not a string"),
+            text.contains("WRONGTYPE") && text.contains("has another type"),
             "{text}"
         );
     }

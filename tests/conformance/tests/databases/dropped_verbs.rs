@@ -37,6 +37,11 @@ async fn call(verb: Verb, locks: &Locks, name: &str) -> Result<(), Failure> {
         Verb::Acquire => {
             let lock = request.fenced().acquire().await?;
             lock.renew_now().await?;
+            // Only Redis and Valkey have these.
+            if locks.capabilities().replicas {
+                lock.fenced_write(lock.data_key("a")?, "").await?;
+                lock.fenced_read(lock.data_key("a")?).await?;
+            }
             lock.release().await?;
         }
         Verb::Fair => drop(request.fair().acquire().await?.release().await?),

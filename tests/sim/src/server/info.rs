@@ -100,17 +100,19 @@ impl Server {
                 lines
             }
             "Memory" => vec![("maxmemory_policy", setting("maxmemory-policy"))],
-            "Persistence" => vec![
-                ("loading", flag(self.server_mode == ServerMode::Loading)),
-                ("rdb_last_bgsave_status", "ok".to_owned()),
-                ("aof_enabled", flag(setting("appendonly") == "yes")),
-                ("aof_last_write_status", "ok".to_owned()),
-                ("aof_rewrites", "0".to_owned()),
-                (
-                    "aof_base_size",
-                    flag(self.has_replayed_log && self.server_mode != ServerMode::Loading),
-                ),
-            ],
+            "Persistence" => {
+                let is_loading = self.server_mode == ServerMode::Loading;
+                let mut lines = vec![
+                    ("loading", flag(is_loading)),
+                    ("rdb_last_bgsave_status", "ok".to_owned()),
+                    ("aof_enabled", flag(self.has_aof())),
+                    ("aof_last_write_status", "ok".to_owned()),
+                    ("aof_rewrites", "0".to_owned()),
+                ];
+                let base_size = flag(self.has_replayed_log && !is_loading);
+                lines.extend(self.has_aof().then_some(("aof_base_size", base_size)));
+                lines
+            }
             _ => match self.server_mode {
                 ServerMode::ReadOnly => vec![
                     ("role", "slave".to_owned()),
