@@ -21,7 +21,10 @@ fn rule_s25_each_of_1000_payments_is_made_once_under_hang_ups_freezes_and_kills(
         let pay = async |payment: u32| {
             for attempt in 0.. {
                 let replica = replicas.borrow()[(payment + attempt) as usize % 2].clone();
-                let bank = Box::pin(async { Ok(sleep(Duration::from_millis(2)).await) });
+                let bank = Box::pin(async {
+                    sleep(Duration::from_millis(2)).await;
+                    Ok(())
+                });
                 // Every third client first hangs up somewhere in its payment.
                 let patience = match attempt {
                     0 if payment.is_multiple_of(3) => u64::from(payment % 7),
