@@ -17,7 +17,7 @@ fn test() -> FaultTest {
     FaultTest::new(LEASE).sentinels().server_errors()
 }
 
-/// Writes a number in each frame, and reads it at once.
+/// Writes a number in each frame, and reads it at once and after each grant.
 fn write_and_read(host: SimHost) -> Result<(), Box<dyn Error>> {
     let name = host.name().to_owned();
     let mut driver = host.config().step_driver(host)?;
@@ -28,13 +28,13 @@ fn write_and_read(host: SimHost) -> Result<(), Box<dyn Error>> {
     let lease = LeaseConfig::new(LEASE);
     let mut lock = driver.acquire(&name, lease, Wait::Forever, fenced)?;
     let key = driver.data_key(&name, "number")?;
-    let (mut writes, mut reads) = (BTreeSet::new(), BTreeMap::new());
-    let (mut done, mut number, mut due) = (BTreeSet::new(), 0u64, driver.now());
+    let (mut writes, mut reads) = (BTreeMap::new(), BTreeMap::new());
+    let (mut done, mut number, mut due) = (BTreeMap::new(), 0u64, driver.now());
     loop {
         if driver.is_held(lock) && driver.now() >= due {
             (number, due) = (number + 1, driver.now() + FRAME);
             let write = driver.fenced_write(lock, &key, number.to_string())?;
-            writes.insert(write);
+            writes.insert(write, number);
             reads.insert(driver.fenced_read(&key), (write, number));
         }
         match driver.step() {
@@ -44,17 +44,26 @@ fn write_and_read(host: SimHost) -> Result<(), Box<dyn Error>> {
                 driver.release(event.id);
                 lock = driver.acquire(&name, lease, Wait::Forever, fenced)?;
             }
+            Step::Lock(event) if matches!(event.kind, EventKind::Acquired { .. }) => {
+                if let Some((&write, &number)) = done.last_key_value() {
+                    reads.insert(driver.fenced_read(&key), (write, number));
+                }
+            }
             Step::Query(query) => match (reads.remove(&query.id), query.result) {
                 (Some((write, number)), Ok(Answer::Value(value))) => {
                     let read = str::from_utf8(value.as_deref().unwrap_or(b"0"))?.parse::<u64>()?;
-                    assert!(!writes.contains(&write), "a read has overtaken its write");
-                    assert!(read >= number || !done.contains(&write), "a write is lost");
+                    assert!(
+                        !writes.contains_key(&write),
+                        "a read has overtaken its write"
+                    );
+                    assert!(
+                        read >= number || !done.contains_key(&write),
+                        "a write is lost"
+                    );
                 }
                 (_, result) => {
-                    writes.remove(&query.id);
-                    done.extend(
-                        (result == Ok(Answer::Written(WriteResult::Done))).then_some(query.id),
-                    );
+                    let write = writes.remove_entry(&query.id);
+                    done.extend(write.filter(|_| result == Ok(Answer::Written(WriteResult::Done))));
                 }
             },
             Step::Sleep(mut how) => {
@@ -67,7 +76,7 @@ fn write_and_read(host: SimHost) -> Result<(), Box<dyn Error>> {
 }
 
 #[test]
-fn read_never_overtakes_its_write_in_a_failover() {
+fn rule_s23_failover_loses_no_write_of_a_loop_and_lets_no_read_overtake_one() {
     check_seeds(0..2, |seed| {
         let report = test().run_loop(seed, write_and_read).report();
         for fault in [
