@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use tenure_client::{Config, Error, LockOptions, Locks};
+use tenure_core::{ConfigError, Driver, LeaseConfig, Names, Options, RedisConfig, Step, Wait};
 use tenure_sim::{FaultTest, SimHost, check_seeds};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -117,9 +118,21 @@ fn locked_work_must_take_simulated_time() {
 
 #[test]
 fn loop_must_spend_time_under_a_lock() {
-    use tenure_core::{ConfigError, Driver, LeaseConfig, Names, Options, RedisConfig, Step, Wait};
+    let program = |host: SimHost| -> Result<(), ConfigError> {
+        tenure_sim::spend(CALL);
+        let mut driver = Driver::new(host, RedisConfig::new(Names::new("lock:", "me")?));
+        driver.acquire("a", LeaseConfig::new(LEASE), Wait::Forever, Options::NONE)?;
+        loop {
+            if let Step::Sleep(sleep) = driver.step() {
+                driver.host_mut().sleep(sleep);
+            }
+        }
+    };
+    assert_fails(failure_of(|| drop(test().run_loop(0, program))), "`spend`");
+}
 
-    // The loop never blocks, and releases each grant on a timer of its own.
+#[test]
+fn loop_that_never_blocks_may_hold_its_lock_until_a_timer_of_its_own() {
     let program = |host: SimHost, hold: Duration| -> Result<(), ConfigError> {
         tenure_sim::spend(CALL);
         let mut driver = Driver::new(host, RedisConfig::new(Names::new("lock:", "me")?));
