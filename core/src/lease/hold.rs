@@ -41,6 +41,11 @@ impl HoldState {
 }
 
 impl Lease {
+    #[cfg(feature = "alloc")]
+    pub(crate) fn granted_at(&self) -> Option<Tick> {
+        self.hold()?.granted_at
+    }
+
     pub(super) fn hold(&self) -> Option<&HoldState> {
         match &self.phase {
             LeasePhase::Granted(hold) => Some(hold),

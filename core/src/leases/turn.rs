@@ -2,10 +2,12 @@
 //!
 //! The attempt of the next local waiter travels with the release, so no other process finds the
 //! lock free. After a *turn* of such hand-overs, that attempt waits for a few round trips.
+//!
+//! So does the attempt of a loop that drops its guard and asks again at once.
 
 use core::time::Duration;
 
-use super::{LeaseTable, queue};
+use super::{LeaseId, LeaseTable, queue};
 use crate::time::{Tick, micros};
 
 /// A rival needs one and a half round trips to hear of the release and to get its attempt to the
@@ -21,6 +23,16 @@ const LONGEST_TURN: u8 = 28;
 /// How often a pause is put off for a waiter whose time is nearly up. In an overloaded queue there
 /// always is one.
 const MAX_POSTPONEMENTS: u8 = 16;
+/// A loop whose holds are shorter does no work, and never pauses.
+const MIN_WORK: Duration = Duration::from_millis(1);
+
+/// The last holder that has ended without a local waiter. Its turn passes to a request that comes
+/// before its release is confirmed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastHolder {
+    id: LeaseId,
+    has_worked: bool,
+}
 
 /// The time for which this process has had a lock. Each request inherits it from the one before.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +88,41 @@ impl Turn {
 }
 
 impl LeaseTable {
+    /// Call this when a request leaves a local queue without a successor.
+    pub(super) fn note_last_holder(&mut self, now: Tick, index: u32) {
+        let slot = &self.slots[index as usize];
+        if slot.state.is_held() && !slot.lease.state().is_held() && !slot.lease.is_fair() {
+            let has_worked = slot
+                .lease
+                .granted_at()
+                .is_some_and(|at| at + MIN_WORK <= now);
+            if has_worked || slot.last_seen.is_some() {
+                let id = self.id(index);
+                self.last_holder = Some(LastHolder { id, has_worked });
+            }
+        }
+    }
+
+    /// Starts a new request as if it had been queued behind the holder that is releasing its lock.
+    /// Returns `false` if there is none.
+    pub(super) fn follow_last_holder(&mut self, now: Tick, index: u32) -> bool {
+        let Some(last) = self.last_holder else {
+            return false;
+        };
+        let key = &self.slots[index as usize].key;
+        let Some(holder) = self.slot(last.id).filter(|it| it.key == *key) else {
+            return false;
+        };
+        // Only the turn is inherited, because the request has not found the lock taken.
+        let turn = holder.last_seen.as_ref().map_or_default(|it| it.turn);
+        let slot = &mut self.slots[index as usize];
+        slot.last_seen.get_or_insert_default().turn = turn;
+        // A pause would end a short wait, although nobody else may want the lock.
+        let has_time = slot.lease.wait_end() > Some(turn.after_pauses(now, 2));
+        self.start_first(now, index, last.has_worked && has_time);
+        true
+    }
+
     /// Starts the request that has become first in its queue, at once or after a pause.
     #[inline(never)] // Inlining would slow down locks without waiters.
     pub(super) fn start_first(&mut self, now: Tick, first: u32, follows_holder: bool) {

@@ -10,12 +10,12 @@ use tenure_support::seeds;
 
 const WORK: Duration = Duration::from_millis(10);
 
-/// Starts a client with two tasks that take the lock again and again. Returns its count of grants.
-async fn busy_client(world: &World) -> Arc<AtomicU32> {
+/// Starts a client with tasks that take the lock again and again. Returns its count of grants.
+async fn busy_client(world: &World, tasks: u32) -> Arc<AtomicU32> {
     let (client, grants) = (world.client(), Arc::new(AtomicU32::new(0)));
     let config = Config::from_url("redis://db").unwrap();
     let locks: Locks = client.connect_config(&config).await.unwrap();
-    for _ in 0..2 {
+    for _ in 0..tasks {
         let (world, locks, grants) = (world.clone(), locks.clone(), Arc::clone(&grants));
         client.spawn(async move {
             while let Ok(lock) = locks.acquire("job").await {
@@ -39,11 +39,12 @@ fn simulate<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
 
 #[test]
 fn rule_s28_each_busy_client_gets_half_of_an_equal_share() {
-    for seed in seeds(5) {
-        let grants = simulate(seed, async |world| {
+    // One task is a loop that drops its guard and asks again.
+    for (seed, tasks) in seeds(5).into_iter().flat_map(|seed| [(seed, 1), (seed, 2)]) {
+        let grants = simulate(seed, async move |world| {
             let mut counts = Vec::new();
             for _ in 0..3 {
-                counts.push(busy_client(&world).await);
+                counts.push(busy_client(&world, tasks).await);
             }
             world.sleep(Duration::from_secs(15)).await;
             Vec::from_iter(counts.iter().map(|count| count.load(Relaxed)))
@@ -51,7 +52,7 @@ fn rule_s28_each_busy_client_gets_half_of_an_equal_share() {
         let total: u32 = grants.iter().sum();
         assert!(
             grants.iter().all(|count| count * 6 >= total),
-            "seed {seed}: {grants:?}"
+            "seed {seed}, {tasks} tasks: {grants:?}"
         );
     }
 }
@@ -60,7 +61,7 @@ fn rule_s28_each_busy_client_gets_half_of_an_equal_share() {
 fn rule_s28_rival_that_only_polls_gets_its_turn() {
     let waits = (0..20).map(|seed| {
         simulate(seed, async |world| {
-            busy_client(&world).await;
+            busy_client(&world, 2).await;
             let config = Config::from_url("redis://db").unwrap().polling_only();
             let rival = world.client().connect_config(&config).await.unwrap();
             let began = world.now();
@@ -72,4 +73,35 @@ fn rule_s28_rival_that_only_polls_gets_its_turn() {
     // The guide names this figure.
     let average = waits.sum::<Duration>() / 20;
     assert!(average < Duration::from_secs(10), "{average:?}");
+}
+
+/// Returns the longest time that a request of a lone loop has taken, in round trips of 2 ms.
+fn longest_request_of_a_loop(work: Duration, wait: Duration) -> u128 {
+    let mut sim = Sim::new(0);
+    let world = sim.world();
+    let (server, client) = (world.server("db", ServerModel::Redis8), world.client());
+    let latency = Duration::from_millis(1);
+    client.link(&server, |link| link.latency = (latency, latency));
+    sim.block_on(async move {
+        let config = Config::from_url("redis://db").unwrap();
+        let locks = client.connect_config(&config).await.unwrap();
+        let mut longest = Duration::ZERO;
+        for _ in 0..1_000 {
+            let began = world.now();
+            let _lock = locks.lock("job").wait(wait).acquire().await.unwrap();
+            longest = longest.max(world.now() - began);
+            if !work.is_zero() {
+                world.sleep(work).await;
+            }
+        }
+        longest.as_millis() / 2
+    })
+}
+
+#[test]
+fn lone_loop_pauses_only_if_it_works_and_has_time() {
+    let (long, short) = (Duration::from_mins(1), Duration::from_millis(5));
+    assert_eq!(longest_request_of_a_loop(WORK, long), 5);
+    assert_eq!(longest_request_of_a_loop(Duration::ZERO, long), 1);
+    assert_eq!(longest_request_of_a_loop(WORK, short), 1);
 }
