@@ -40,7 +40,7 @@ usage: tenure-bench [COMMAND]
               time these workloads, or all; --chart draws docs/images/workloads.svg
   busy        pairs, permits and one contended name, with 100 callers and a round trip of 2 ms;
               permits and readers on databases
-  swap [pairs] [hand-over] [held] [waiters]
+  swap [pairs] [hand-over] [held] [waiters] [crowd]
               what locks on etcd and Kubernetes cost, beside the Lock service of etcd; needs `--features swap`,
               or `--features etcd` to leave out Kubernetes
   features    what the options of a lock cost

@@ -1,5 +1,7 @@
 //! One interface for Tenure and for the Lock service of etcd.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use prost::Message;
 use tenure_client::{Config, Lock, Locks};
 use tonic::client::Grpc;
@@ -68,7 +70,10 @@ impl Client {
                 call(&channel, "/etcdserverpb.Lease/LeaseGrant", request).await?;
             return Ok(Client::Service(channel, lease.id));
         }
-        let config = Config::from_url(&url)?;
+        // Each client stands for a process, and plain waiters count their rivals by the labels.
+        static CLIENTS: AtomicU64 = AtomicU64::new(0);
+        let label = format!("client-{}", CLIENTS.fetch_add(1, Ordering::Relaxed));
+        let config = Config::from_url(&url)?.label(label);
         let locks = match config.store_kind() {
             #[cfg(feature = "swap")]
             "kubernetes" => tenure_tokio::open_with(&config, tenure_kubernetes::open)?,

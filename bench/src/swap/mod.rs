@@ -25,7 +25,7 @@ const WAITER_START: Duration = Duration::from_millis(150);
 
 const NOTES: &str = "\
 Each etcd has one member. The one of Kubernetes has its data in memory, the other one on disk. All leases are 30 s, except that the Lock service gets no keep-alives. Server CPU on
-Kubernetes includes its etcd. Pairs and hand-overs are medians, each in its turn; the other figures are single runs. Each waiter is fair,
+Kubernetes includes its etcd. Pairs and hand-overs are medians, each in its turn; the other figures are single runs. Each waiter is fair unless it is called plain,
 has a client of its own, and releases the lock at once.";
 
 struct Contender {
@@ -35,7 +35,7 @@ struct Contender {
 }
 
 pub(crate) fn compare(names: &[&str]) -> BenchResult<()> {
-    let known = ["pairs", "hand-over", "held", "waiters"];
+    let known = ["pairs", "hand-over", "held", "waiters", "crowd"];
     if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
         return Err(format!("there is no workload `{unknown}`").into());
     }
@@ -94,6 +94,19 @@ pub(crate) fn compare(names: &[&str]) -> BenchResult<()> {
         for (subject, count) in [("20 waiters", 20), ("200 waiters", 200)] {
             in_each(subject, &figures, &|it| waiters(&runtime, it, count))?;
         }
+    }
+    if is_wanted("crowd") {
+        for (subject, count) in [("60 plain waiters", 60), ("200 plain waiters", 200)] {
+            in_each(subject, &["serve each"], &|it| {
+                let times = (0..3).map(|_| crowd(&runtime, it, count, 1));
+                Ok(vec![median(
+                    times.collect::<BenchResult<Vec<_>>>()?.into_iter(),
+                )])
+            })?;
+        }
+        in_each("2 clients in turns", &["serve each"], &|it| {
+            Ok(vec![crowd(&runtime, it, 2, 200)?])
+        })?;
     }
     println!("\n{NOTES}");
     Ok(())
@@ -222,4 +235,33 @@ fn waiters(runtime: &Runtime, contender: &Contender, count: usize) -> BenchResul
         })
     })?;
     Ok(vec![load, served.elapsed, served.server_cpu])
+}
+
+/// Returns the time for each grant, while plain waiters take the lock so many times each.
+fn crowd(runtime: &Runtime, contender: &Contender, count: usize, times: usize) -> BenchResult<f64> {
+    let held = runtime.block_on(contender.connect(runtime)?.acquire("crowd".into(), false))?;
+    let mut waiters = JoinSet::new();
+    for _ in 0..count {
+        let client = contender.connect(runtime)?;
+        let take_turns = async move {
+            for _ in 0..times {
+                client
+                    .acquire("crowd".into(), false)
+                    .await?
+                    .release()
+                    .await?;
+            }
+            BenchResult::Ok(client)
+        };
+        waiters.spawn_on(take_turns, runtime.handle());
+    }
+    runtime.block_on(async {
+        tokio::time::sleep(10 * WAITER_START).await;
+        let began = Instant::now();
+        held.release().await?;
+        let clients = waiters.join_all().await;
+        let time = began.elapsed().as_secs_f64();
+        clients.into_iter().collect::<BenchResult<Vec<_>>>()?;
+        Ok(time / (count * times) as f64)
+    })
 }

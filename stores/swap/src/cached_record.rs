@@ -10,6 +10,7 @@ use tenure_client::engine::StoreError;
 
 use crate::format::{Entry, Stored, Timer, find};
 use crate::place::Place;
+use crate::race::Race;
 use crate::store::{Loaded, Occupant};
 use crate::time::{Moment, micros};
 
@@ -49,6 +50,7 @@ pub(crate) struct CachedRecord<V> {
     watched_until: Option<Moment>,
     /// Whether the last attempt was that of a fair request.
     pub(crate) is_fair: bool,
+    pub(crate) race: Race,
     /// Whether a gap has kept the last attempt from joining the queue.
     pub(crate) lacks_place: bool,
     /// Since when a gap has postponed the commands of this client.
@@ -261,6 +263,12 @@ impl<V> CachedRecord<V> {
     /// Records an attempt. The engine is not notified when a request stops waiting: it only sees
     /// that the attempts stop.
     pub(crate) fn handle_attempt(&mut self, now: Moment, is_fair: bool, is_refused: bool) {
+        self.race.wake_at = None;
+        match &self.stored.holders[..] {
+            _ if !is_refused => self.race.handle_grant(now),
+            [one] if !is_fair && self.awaited.is_none() => self.race.note_holder(now, &one.value),
+            _ => {}
+        }
         self.is_fair = is_fair;
         self.awaited = is_refused.then(|| self.holder_tokens());
         self.watched_until = is_refused.then(|| now + TIME_FOR_NEXT_ATTEMPT);
@@ -315,11 +323,42 @@ impl<V> CachedRecord<V> {
         only_waits && self.is_fair && self.place.is_some_and(|place| !place.needs_watch())
     }
 
+    /// Delays the wake-up of a plain waiter after a change of the holder. Readers wake it at once,
+    /// because it must join the queue behind them.
+    fn follow_race(&mut self, now: Moment, random: impl FnOnce() -> u64) {
+        let is_plain = !self.is_fair && self.foreign.is_none();
+        let Some(awaited) = self.awaited.as_ref().filter(|_| is_plain) else {
+            return;
+        };
+        let holders = self.holder_tokens();
+        match &self.stored.holders[..] {
+            _ if holders == *awaited => return,
+            [] => self.race.handle_release(now, random()),
+            [one] if !one.sharing().is_shared() => {
+                if awaited.is_empty() {
+                    self.race.handle_grant(now);
+                }
+                self.race.note_holder(now, &one.value);
+                // The waiter's own timer is set for the lease of an earlier holder.
+                self.race.wake_at = Some(self.end(one).at);
+            }
+            _ => return,
+        }
+        self.awaited = Some(holders);
+    }
+
+    /// Returns whether a waiter may still need its delayed wake-up.
+    pub(crate) fn awaits_wake(&self, now: Moment) -> bool {
+        self.race.wake_at.is_some() && now < self.awaited_until
+    }
+
     /// Returns whether this client's requests must check the lock again, and clears that flag.
     ///
     /// A renewal wakes no request. A waiter in the queue is woken only at its turn, because each of
     /// its attempts is a write.
-    pub(crate) fn take_news(&mut self) -> bool {
+    pub(crate) fn take_news(&mut self, now: Moment, random: impl FnOnce() -> u64) -> bool {
+        self.follow_race(now, random);
+        let is_due = self.race.wake_at.take_if(|at| *at <= now).is_some();
         let has_chance = self.awaited.as_ref().is_some_and(|awaited| {
             let holders = self.holder_tokens();
             let first = self.stored.queue.first();
@@ -330,7 +369,7 @@ impl<V> CachedRecord<V> {
                 is_first && holders.len() < awaited.len()
             }
         });
-        if has_chance {
+        if is_due || has_chance {
             self.awaited = None;
             self.has_news = true;
         }

@@ -356,7 +356,7 @@ impl<S: Server> Engine for SwapEngine<S> {
         let interval_while_waiting = if self.records.waiter_lacks_watch() {
             Duration::ZERO
         } else {
-            WATCH_INTERVAL
+            WATCH_INTERVAL.min(self.records.time_to_next_wake().unwrap_or(Duration::MAX))
         };
         PollingSettings {
             interval_while_waiting,

@@ -22,6 +22,7 @@ mod gaps;
 pub mod internal;
 mod operation;
 mod place;
+mod race;
 mod records;
 mod store;
 mod time;

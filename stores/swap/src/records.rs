@@ -14,7 +14,7 @@ use crate::draft::Draft;
 use crate::format::Stored;
 use crate::gaps;
 use crate::operation::{Operation, Output};
-use crate::store::{Clock, Holders, Loaded, SwapStore, Swapped, Write};
+use crate::store::{Clock, Holders, Loaded, Occupant, SwapStore, Swapped, Write};
 use crate::time::{Moment, WallTime, micros};
 
 /// After its first conflict, a waiter pauses for at most this long, or as long as its round took.
@@ -42,6 +42,8 @@ pub struct Records<S: SwapStore, C> {
     /// Whether a fair lock is held, but not watched yet. Its holder must see when others join the
     /// queue, to place its own waiters among them.
     holder_lacks_watch: bool,
+    /// When the next delayed wake-up of a [race](crate::race) is due.
+    next_wake: Option<Moment>,
     /// How long the last batch took.
     batch_time: Duration,
     /// Whether the store has stopped replying in the last batch.
@@ -137,6 +139,7 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
             changed: BTreeSet::new(),
             waiter_lacks_watch: false,
             holder_lacks_watch: false,
+            next_wake: None,
             batch_time: Duration::ZERO,
             has_timed_out: false,
         }
@@ -268,7 +271,11 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
                         }
                     }
                     Ok(Swapped::Conflict(loaded)) => {
-                        may_pause &= outputs.is_some_and(|all| all.iter().all(is_refusal));
+                        let only_refuses = outputs.is_some_and(|all| all.iter().all(is_refusal));
+                        may_pause &= only_refuses;
+                        if !only_refuses && matches!(loaded.occupant, Occupant::Tenure) {
+                            self.handle_lost_race(group.key, began_at);
+                        }
                         groups.extend(self.load(group, Ok(loaded), batch));
                     }
                     Err(error) => batch.fail(&group, error),
@@ -510,10 +517,14 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
         self.receive_changes();
         let now = self.now();
         let wall_time = WallTime::from_micros(self.store.wall_time());
+        self.next_wake = None;
         for (key, cached) in &mut self.cached {
-            if cached.expire_watch(now) {
+            let is_due = cached.race.wake_at.is_some_and(|at| at <= now)
+                && cached.take_news(now, || self.clock.random());
+            if cached.expire_watch(now) || is_due {
                 self.changed.insert(key.clone());
             }
+            self.next_wake = self.next_wake.into_iter().chain(cached.race.wake_at).min();
             let needs_watch = cached.needs_watch(now, self.batch_time);
             if needs_watch && self.watched.insert(key.clone(), now).is_none() {
                 self.store.watch(key, &cached.version);
@@ -539,6 +550,11 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     /// Returns whether [`changes`](Records::changes) should be called at once.
     pub(crate) fn has_changes(&self) -> bool {
         !self.changed.is_empty() || self.holder_lacks_watch
+    }
+
+    /// Returns the time after which [`changes`](Records::changes) wakes a waiter.
+    pub fn time_to_next_wake(&self) -> Option<Duration> {
+        self.next_wake.map(|at| at.saturating_since(self.now()))
     }
 
     /// Returns whether there is a watch. Only [`changes`](Records::changes) ends one.
@@ -574,12 +590,25 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     }
 
     fn collect_news(&mut self, key: &[u8]) {
-        if self
-            .cached
-            .get_mut(key)
-            .is_some_and(CachedRecord::take_news)
-        {
+        let now = self.now();
+        let Some(cached) = self.cached.get_mut(key) else {
+            return;
+        };
+        if cached.take_news(now, || self.clock.random()) {
             self.changed.insert(key.to_vec());
+        }
+        self.next_wake = self.next_wake.into_iter().chain(cached.race.wake_at).min();
+    }
+
+    /// Handles the conflict of a write that would have taken the lock.
+    fn handle_lost_race(&mut self, key: &[u8], began_at: Moment) {
+        let round_time = self.now().saturating_since(began_at);
+        // Without a watch, the cached record was only a guess.
+        if self.watched.contains_key(key)
+            && let Some(cached) = self.cached.get_mut(key)
+            && cached.stored.holders.is_empty()
+        {
+            cached.race.handle_loss(round_time);
         }
     }
 
@@ -588,7 +617,8 @@ impl<S: SwapStore, C: Clock> Records<S, C> {
     fn forget_unused(&mut self) {
         if self.cached.len() >= self.max_cached {
             let now = self.now();
-            self.cached.retain(|_, cached| cached.is_in_use(now));
+            self.cached
+                .retain(|_, cached| cached.is_in_use(now) || cached.awaits_wake(now));
             self.changed
                 .retain(|key| self.watched.contains_key(key) || self.cached.contains_key(key));
             self.max_cached = MIN_CACHED.max(2 * self.cached.len());

@@ -1,5 +1,6 @@
 //! Tests of the engine in virtual time.
 
+mod crowds;
 mod gaps;
 mod histories;
 mod rivals;
@@ -403,10 +404,15 @@ fn rule_s9_waiters_are_woken_at_their_turn_and_not_by_renewals() {
         assert_eq!(others.each_mut().map(Process::is_woken), [false; 3]);
         holder.release().await;
         world.sleep(ms(10)).await;
+        // The lock has gone to the first, so a plain attempt would be in vain.
         assert_eq!(
             others.each_mut().map(Process::is_woken),
-            [true, false, true]
+            [true, false, false]
         );
+        others[1].leave().await.unwrap();
+        others[0].leave().await.unwrap();
+        world.sleep(ms(10)).await;
+        assert!(others[2].is_woken());
     });
 }
 
