@@ -208,8 +208,8 @@ impl Config {
         self
     }
 
-    /// Sets default options for every request. A second call changes them as
-    /// [`Request::options`](crate::Request::options) does.
+    /// Sets default options for every request. A second call changes the options that it sets. It
+    /// ends `shared`, `limit` and `no_renew` unless it sets them again.
     pub fn defaults_for_locks(mut self, defaults: LockOptions) -> Config {
         self.defaults.change_defaults(defaults);
         self

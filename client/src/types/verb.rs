@@ -6,7 +6,7 @@ use std::mem::take;
 use tenure_core::config::Wait;
 
 use super::error::Error;
-use super::options::LockOptions;
+use super::options::{LockOptions, Weakening};
 
 /// What a request does with its lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,11 @@ impl LockOptions {
 
     /// Applies `changes` to the options of a request.
     pub(crate) fn change(&mut self, mut changes: LockOptions) {
+        changes.promised = Weakening {
+            is_shared: self.is_shared || self.promised.is_shared,
+            limit: self.limit.or(self.promised.limit),
+            never_renews: self.never_renews || self.promised.never_renews,
+        };
         self.forget_what_weakens();
         changes.is_wait_optional = changes.wait.is_some() || self.is_wait_optional;
         changes.inherits_what_weakens = false;
@@ -51,6 +56,11 @@ impl LockOptions {
         if verb == Verb::Try && self.is_wait_optional {
             self.wait = None;
         }
+        if let Some(option) = self.dropped_option() {
+            return Err(Error::invalid_input(format!(
+                "`options(..)` would drop the earlier `{option}`; set it in those options, or after them"
+            )));
+        }
         if let Some(refusal) = self.remove_refused(verb) {
             return Err(Error::invalid_input(refusal));
         }
@@ -61,6 +71,18 @@ impl LockOptions {
             self.wait = Some(Wait::Now);
         }
         Ok(())
+    }
+
+    #[inline]
+    fn dropped_option(&self) -> Option<&'static str> {
+        let promised = self.promised;
+        if promised.limit.is_some() && promised.limit != self.limit {
+            Some("limit")
+        } else if promised.is_shared && !self.sharing().is_shared() {
+            Some("shared")
+        } else {
+            (promised.never_renews && !self.never_renews).then_some("no_renew")
+        }
     }
 
     /// Removes the options that `verb` cannot obey, and returns the message for one of them.
@@ -130,13 +152,13 @@ impl LockOptions {
             (defaults.is_shared, defaults.limit) = (false, None);
         }
 
-        // Default times were chosen for the default lease, and may not fit other times.
+        // Default times were chosen for the default lease, and may not fit other times. The margin
+        // stays, because it describes the clocks, and so protects every lock.
         let own = self.clone();
         self.inherit(&defaults);
         if self.timing().build().is_ok() || defaults.timing().build().is_err() {
             return;
         }
-        defaults.margin = None;
         defaults.renew_every = None;
         defaults.give_up_after = None;
         defaults.reply_timeout = None;
@@ -163,7 +185,7 @@ impl LockOptions {
                 // Without `..`, so that a new option cannot be forgotten.
                 let LockOptions {
                     $($value,)* $($flag,)*
-                    is_wait_optional: _, inherits_what_weakens: _,
+                    is_wait_optional: _, inherits_what_weakens: _, promised: _,
                 } = *earlier;
                 $(self.$value = self.$value.or($value);)*
                 $(self.$flag |= $flag;)*

@@ -373,13 +373,11 @@ async fn every_option_is_obeyed_or_refused_by_every_verb() {
 
 async fn check(row: Row, verb: Verb, place: Place) -> Result<(), &'static str> {
     let case = || Case::new(row, verb, place);
-    let cannot_obey = row.refused_by.concat().contains(&verb);
+    let weakens = ["shared", "limit", "no_renew"].contains(&row.name);
+    let cannot_obey =
+        row.refused_by.concat().contains(&verb) || weakens && place == Place::BeforeOptions;
     let is_skipped = match place {
-        Place::BeforeOptions | Place::DefaultsBeforeOptions
-            if ["shared", "limit", "no_renew"].contains(&row.name) =>
-        {
-            true
-        }
+        Place::DefaultsBeforeOptions if weakens => true,
         Place::Defaults | Place::DefaultsBeforeOptions => cannot_obey,
         Place::Options => row.name == "wait" && TRYING.contains(&verb),
         _ => false,
@@ -444,4 +442,38 @@ async fn later_defaults_keep_earlier_ones() {
     let lock = locks.acquire("a").await.unwrap();
     assert!(lock.fence().is_some() && lock.remaining() < 5 * SECOND);
     assert!(!locks.try_acquire("a").await.succeeded());
+}
+
+#[tokio::test(start_paused = true)]
+async fn option_before_options_is_accepted_if_it_is_set_again() {
+    let (locks, new) = (tenure_tokio::memory(), LockOptions::new);
+    let request = || locks.lock("a");
+    for (request, is_accepted) in [
+        (request().limit(3).options(new().limit(3)), true),
+        (request().limit(3).options(new()).limit(3), true),
+        (request().shared().options(new().shared()), true),
+        (request().no_renew().options(new().no_renew()), true),
+        (request().limit(3).options(new().limit(4)), false),
+        (request().limit(3).options(new().shared()), false),
+        (
+            request()
+                .options(new().shared())
+                .options(new())
+                .options(new()),
+            false,
+        ),
+    ] {
+        let result = request.acquire().await;
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_margin_stays_when_other_default_times_give_way() {
+    let defaults = LockOptions::new().lease(120 * SECOND).margin(15 * SECOND);
+    let locks = tenure_tokio::memory().with_defaults(defaults.renew_every(50 * SECOND));
+    let lock = locks.lock("a").lease(60 * SECOND).acquire().await.unwrap();
+    assert!(lock.remaining() <= 45 * SECOND, "{:?}", lock.remaining());
+    let refusal = locks.lock("b").lease(10 * SECOND).acquire().await;
+    assert!(refusal.unwrap_err().to_string().contains("margin"));
 }
