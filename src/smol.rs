@@ -22,7 +22,7 @@ use crate::open::connect_with;
 /// See [`crate::runtime`] for what you need to know.
 pub mod runtime {
     pub use tenure_smol::{
-        SmolOver, SmolOverStream, SmolRuntime, SmolStream, SmolTimer, open_with, spawn,
+        SmolOver, SmolOverStream, SmolRuntime, SmolStream, SmolTimer, open_with, spawn, watched,
     };
 }
 

@@ -3,3 +3,4 @@
 pub(crate) mod clock_comparison;
 pub(crate) mod observer;
 pub(crate) mod reporter;
+pub(crate) mod standard_error;

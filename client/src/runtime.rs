@@ -2,7 +2,8 @@
 //!
 //! A client has two parts. The program acquires locks with the handle, [`Locks`](crate::Locks). The
 //! [`Driver`] is a future that connects, renews locks and reads replies. [`connect_with`] and
-//! [`memory_with`] return both parts, and the caller spawns the driver.
+//! [`memory_with`] return both parts, and the caller spawns the driver. With `watched` of tokio or
+//! smol around it, the locks are also renewed while its executor is blocked.
 //!
 //! ```
 //! use tenure::Config;
@@ -11,7 +12,7 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), tenure_client::Error> {
 //! let (locks, driver) = memory_with(tenure::runtime::TokioRuntime::new(), &Config::in_memory())?;
-//! tokio::spawn(driver);
+//! tokio::spawn(tenure::runtime::watched(driver));
 //! locks.acquire("report").await?.release().await?;
 //! # Ok(()) }
 //! ```

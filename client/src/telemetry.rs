@@ -21,6 +21,7 @@
 //! | `tenure.lock.late_renewals` | `tenure_lock_late_renewals_total` | counter | the number of renewals that were confirmed so late that the next renewal was already due |
 //! | `tenure.once.calls` | `tenure_once_calls_total` | counter | the number of runs and replays of [`once`](crate::Request::once) |
 //! | `tenure.once.last_success.timestamp` | `tenure_once_last_success_timestamp_seconds` | gauge | the Unix time at which a periodic job last succeeded, on any host |
+//! | `tenure.work.failures` | `tenure_work_failures_total` | counter | the number of [errors of `lead` and `schedule`](crate::Event::WorkFailed) |
 //! | `tenure.http.unattended` | `tenure_http_unattended` | gauge | the number of HTTP handlers that run although their clients have left |
 //! | `tenure.connections` | `tenure_connections` | gauge | the number of connections to the store that are up: 0 during an outage. An idle client of a database notices an outage at its next request or [health check](crate::Locks::health) |
 //! | `tenure.stalled` | `tenure_stalled_seconds_total` | counter | the seconds for which the runtime was [too busy or blocked](crate::Event::Stalled) to run the client |

@@ -27,9 +27,9 @@
 //! | in a future that you poll yourself | [`connect_with`] and [`memory_with`] with a [`SmolRuntime`] |
 //! | async-std's executor | [`connect_on`]; async-std is no longer developed and recommends smol |
 //!
-//! The first grant starts one thread for the process, which does the driver's work while its
-//! executor is busy or blocked. That does not cover a driver from [`connect_with`] or
-//! [`memory_with`].
+//! The first request starts one thread for the process, which does the driver's work while its
+//! executor is busy or blocked. Pass a driver from [`connect_with`] or [`memory_with`] to
+//! [`watched`] for that.
 //!
 //! # Time
 //!
@@ -163,9 +163,15 @@ pub fn open_with(
     spawn: impl FnOnce(Driver),
 ) -> Result<Locks, Error> {
     let (locks, driver) = open(SmolRuntime::new(), config)?;
-    Watch::of(&driver).start(());
-    spawn(driver);
+    spawn(watched(driver));
     Ok(locks)
+}
+
+/// Prepares a driver that you run yourself, so that its locks are renewed while its executor is busy
+/// or blocked. Without this, they expire. [`SmolRuntime`] has an example.
+pub fn watched(driver: Driver) -> Driver {
+    Watch::of(&driver).start(());
+    driver
 }
 
 /// Creates locks in the memory of this process, for tests. The driver runs on smol's global
@@ -234,11 +240,11 @@ pub fn spawn(driver: Driver) {
 /// ```
 /// use tenure::Config;
 /// use tenure::runtime::memory_with;
-/// use tenure::smol::runtime::SmolRuntime;
+/// use tenure::smol::runtime::{SmolRuntime, watched};
 ///
 /// let (locks, driver) = memory_with(SmolRuntime::new(), &Config::in_memory())?;
 /// let executor = smol::LocalExecutor::new();
-/// let driving = executor.spawn(driver);
+/// let driving = executor.spawn(watched(driver));
 /// smol::block_on(executor.run(async {
 ///     locks.acquire("a").await?.release().await?;
 ///     locks.close().await;

@@ -45,10 +45,11 @@ use memory_runtime::MemoryRuntime;
 pub use over::{TokioOver, TokioOverStream, connect_over};
 pub use stream::TokioStream;
 use task::spawn;
+pub use task::watched;
 
 /// Connects to the server that `url` names, and spawns the driver on the current tokio runtime.
 ///
-/// The driver is the task that renews locks, reads replies and reconnects. The first grant starts
+/// The driver is the task that renews locks, reads replies and reconnects. The first request starts
 /// one thread for the process, which does that work while the runtime is busy or blocked. The
 /// renewals stop when the runtime ends.
 ///
@@ -178,8 +179,7 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 }
 
 /// The [`Runtime`] for tokio. Use it with [`connect_with`] to run the driver on an executor or
-/// `LocalSet` of your own. A driver that you spawn yourself stops while its worker is busy or
-/// blocked, which [`open_with`] prevents.
+/// `LocalSet` of your own. Pass the driver to [`watched`] before you spawn it.
 ///
 /// Its clock is that of tokio, and also counts the time during which the machine was suspended.
 /// That time is how far the boot-time clock or the raw monotonic clock of the system, whichever is

@@ -29,6 +29,8 @@ enum TokioSocket {
 
 impl TokioStream {
     pub(crate) async fn dial(endpoint: Endpoint) -> io::Result<TokioStream> {
+        // Tokio would panic. The locks of blocking work are renewed after the end of the runtime.
+        tokio::runtime::Handle::try_current().map_err(io::Error::other)?;
         match endpoint {
             Endpoint::Tcp { host, port } => {
                 let stream = dial::tcp(&host, port).await?;
@@ -69,7 +71,9 @@ impl Stream for TokioStream {
             #[cfg(unix)]
             TokioSocket::Unix(stream) => Pin::new(stream).poll_read(cx, &mut buf),
         };
-        if read.is_pending() && is_standing_in() {
+        // An error that is not the system's says that the runtime has ended.
+        let has_ended = matches!(&read, Poll::Ready(Err(it)) if it.raw_os_error().is_none());
+        if (read.is_pending() || has_ended) && is_standing_in() {
             return self.read_while_stuck(bytes);
         }
         read.map_ok(|()| buf.filled().len())

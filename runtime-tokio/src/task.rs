@@ -3,7 +3,7 @@
 //! Tokio's idle workers do not take a task from a blocked one by themselves: see decision 24. A
 //! spawn from outside the runtime wakes one of them.
 
-use std::future::{Future as _, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -17,7 +17,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// not pile up in a runtime whose workers are all blocked.
 const MAX_UNSTARTED_TASKS: usize = 16;
 
-/// Spawns the driver on the current runtime, and watches it from its first grant on.
+/// Spawns the driver on the current runtime, and watches it from its first request on.
 #[track_caller]
 pub(crate) fn spawn(driver: Driver) {
     let watch = Watch::of(&driver);
@@ -26,6 +26,52 @@ pub(crate) fn spawn(driver: Driver) {
         watch.start(MovableTask::spawn(driver));
     } else {
         tokio::spawn(driver);
+    }
+}
+
+/// Prepares a driver that you spawn yourself, so that its locks are renewed while its executor is
+/// busy or blocked. Without this, they expire.
+///
+/// ```
+/// use tenure::Config;
+/// use tenure::runtime::{TokioRuntime, memory_with, watched};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), tenure_client::Error> {
+/// let (locks, driver) = memory_with(TokioRuntime::new(), &Config::in_memory())?;
+/// let tasks = tokio::task::LocalSet::new();
+/// tasks.spawn_local(watched(driver));
+/// let _lock = tasks.run_until(locks.acquire("report")).await?;
+/// # Ok(()) }
+/// ```
+///
+/// # Panics
+/// Panics outside a tokio runtime.
+#[track_caller]
+pub fn watched(driver: Driver) -> impl Future<Output = ()> + Send {
+    let runtime = Arc::new(Handle::current());
+    if has_real_clock() && Watch::of(&driver).allows_stand_in() {
+        Watch::of(&driver).start(InRuntime(Arc::downgrade(&runtime)));
+    }
+    async move {
+        let _runtime = runtime;
+        driver.await;
+    }
+}
+
+/// Only the driver's task owns the handle, so that the end of the runtime closes its files.
+struct InRuntime(Weak<Handle>);
+
+impl Executor for InRuntime {
+    fn enter(&self, look: &mut dyn FnMut()) {
+        let Some(runtime) = self.0.upgrade() else {
+            return;
+        };
+        let _context = runtime.enter();
+        // A test can pause its time after it has connected.
+        if has_real_clock() {
+            look();
+        }
     }
 }
 
@@ -55,7 +101,7 @@ struct Seat {
 /// for the last releases, and closes its files.
 struct MovableTask {
     seat: Weak<SharedSeat>,
-    runtime: Weak<Handle>,
+    runtime: InRuntime,
     unstarted_tasks: Arc<AtomicUsize>,
 }
 
@@ -72,7 +118,7 @@ impl MovableTask {
         })));
         let task = MovableTask {
             seat: Arc::downgrade(&seat),
-            runtime: Arc::downgrade(&runtime),
+            runtime: InRuntime(Arc::downgrade(&runtime)),
             unstarted_tasks: Arc::default(),
         };
         runtime.spawn(drive(seat, 0));
@@ -82,19 +128,12 @@ impl MovableTask {
 
 impl Executor for MovableTask {
     fn enter(&self, look: &mut dyn FnMut()) {
-        let Some(runtime) = self.runtime.upgrade() else {
-            return;
-        };
-        let _context = runtime.enter();
-        // A test can pause its time after it has connected.
-        if has_real_clock() {
-            look();
-        }
+        self.runtime.enter(look);
     }
 
     /// Spawns a task that takes the driver over. Until it does, the old task may still run it.
     fn nudge(&self) {
-        let Some(runtime) = self.runtime.upgrade() else {
+        let Some(runtime) = self.runtime.0.upgrade() else {
             return;
         };
         if self.unstarted_tasks.load(Ordering::Relaxed) >= MAX_UNSTARTED_TASKS {

@@ -2,33 +2,24 @@
 //! awaits.
 
 use std::fmt::Display;
-use std::io::{Write as _, stderr};
 
 use crate::api::locks::Request;
+use crate::observers::standard_error::print_line;
 use crate::state::observer_events::LockChange;
 use crate::types::error::Error;
 
-/// Tells the observers of an error. If the client has none, writes one line to standard error, as
-/// Rust does for a panic in a spawned task.
+/// Tells the observers of an error. Prints it too, unless one of them logs.
 pub(crate) fn report_failure(request: &Request, error: &dyn Display) {
     // The alternate form includes the causes of an `anyhow::Error`.
     let text = format!("{error:#}");
-    let metric_name = request.options.metric_name;
-    match request.handle.ops() {
-        Ok(ops) if ops.has_observers() => {
-            ops.report_once(
-                &request.name,
-                metric_name,
-                LockChange::WorkFailed(text.into()),
-            );
-        }
-        _ => {
-            let name = String::from_utf8_lossy(&request.name);
-            let line = format!("tenure: the work under `{name}` has failed: {text}");
-            let line = line.replace(char::is_control, " ") + "\n";
-            // `eprintln!` would panic on a closed pipe.
-            let _ = stderr().write_all(line.as_bytes());
-        }
+    let ops = request.handle.ops().ok();
+    if !ops.is_some_and(|it| it.is_logged()) {
+        let name = String::from_utf8_lossy(&request.name);
+        print_line(&format!("the work under `{name}` has failed: {text}"));
+    }
+    if let Some(ops) = ops {
+        let change = LockChange::WorkFailed(text.into());
+        ops.report_once(&request.name, request.options.metric_name, change);
     }
 }
 

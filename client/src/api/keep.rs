@@ -18,6 +18,9 @@ impl Held {
     /// leader can step down. The lock then protects the work only for the rest of its lease, so
     /// long work should [`check`](Held::check) it between its steps.
     ///
+    /// If the runtime ends, as when `main` returns, `check` fails, but a thread renews the lock until
+    /// the work has returned, even if it hangs. That thread cannot reconnect to Redis.
+    ///
     /// For async work, move the guard into the task instead.
     ///
     /// ```

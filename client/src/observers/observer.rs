@@ -72,6 +72,16 @@ pub trait Observer: Send + Sync {
     fn connections_changed(&self, store: &'static str, change: i8) {
         let _ = (store, change);
     }
+
+    /// Return `true` if this observer logs [`WorkFailed`](Event::WorkFailed), [`Risk`](Event::Risk)
+    /// and [`Stalled`](Event::Stalled). Default: `false`.
+    ///
+    /// Unless an observer does, the client writes three things to standard error: the errors of
+    /// `lead` and `schedule`, the risk that the server evicts the records of `at_most_once`, and a
+    /// stall that outlasts a lease.
+    fn logs(&self) -> bool {
+        false
+    }
 }
 
 impl<T: Observer + ?Sized> Observer for Arc<T> {
@@ -85,6 +95,10 @@ impl<T: Observer + ?Sized> Observer for Arc<T> {
 
     fn connections_changed(&self, store: &'static str, change: i8) {
         (**self).connections_changed(store, change);
+    }
+
+    fn logs(&self) -> bool {
+        (**self).logs()
     }
 }
 
@@ -403,7 +417,7 @@ pub enum Event<'a> {
         error: &'a Error,
     },
     /// A term of [`lead`](crate::Request::lead) or a run of `schedule` has failed, or an error has
-    /// ended their loop. A client without observers writes a line to standard error instead.
+    /// ended their loop. A leader that leaves its term in a drain has not failed.
     #[non_exhaustive]
     WorkFailed {
         /// The lock. It has no [context](ObservedLock::context).

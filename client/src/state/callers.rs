@@ -1,8 +1,8 @@
 //! What callers do with the shared state: request and end locks, make queries, and read their own
 //! replies.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, TryLockError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use super::observer_events::{LockChange, report_request_start};
 use super::watchers::{self, WatcherId};
 use super::{Shared, without_blocking};
 use crate::observers::observer::LockDetails;
+use crate::observers::standard_error::is_logged;
 use crate::os::runtime::{LockedTime, Runtime};
 use crate::types::error::Error;
 use crate::types::options::LockOptions;
@@ -239,8 +240,8 @@ impl<M: Backend, R: Runtime> ClientOps for Shared<M, R> {
         self.with_state(|state| state.observe(event));
     }
 
-    fn has_observers(&self) -> bool {
-        !self.observers.is_empty()
+    fn is_logged(&self) -> bool {
+        is_logged(&self.observers)
     }
 
     fn finish_in_driver(&self, task: Task) {
@@ -386,11 +387,7 @@ impl<M: Backend, R: Runtime> SharedReader for Shared<M, R> {
         // Use `try_lock`, because `lock` could block forever in a forked child. If another thread
         // holds the mutex, the client is busy, so return `None`. Only an idle client lets a caller
         // read from the socket.
-        let mut state = match self.state.try_lock() {
-            Ok(state) => state,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return None,
-        };
+        let mut state = self.try_lock()?;
         let in_flight_count = state.backend.in_flight_count();
         state.reader_selector.acquire_read_permit(in_flight_count)
     }

@@ -35,7 +35,8 @@ const MAX_ROUNDS_BEFORE_YIELD: usize = 32;
 /// released or has expired.
 ///
 /// If the driver is dropped earlier, for example because its runtime shuts down, the client is
-/// closed. Requests then fail, and held locks are reported as lost.
+/// closed. Requests then fail, and held locks are reported as lost. A watched client still renews
+/// those that [blocking work keeps](crate::Held::keep_for).
 ///
 /// Dropping the driver blocks the thread until the server has confirmed the pending releases, and
 /// so can dropping a guard or the last handle afterwards. All of them together wait at most for the
@@ -150,6 +151,7 @@ impl<M: Backend, R: Runtime> Future for ConnectionDriver<M, R> {
             if !state.new_tasks.is_empty() {
                 tasks.extend(state.new_tasks.drain(..));
             }
+            state.probed_at = Tick::MAX;
             if state.is_stalled {
                 // The watchdog has moved the deadline, but not the timer.
                 state.is_stalled = false;
@@ -218,6 +220,9 @@ pub(super) fn run_event_loop<M: Backend, R: Runtime>(
         if state.next_resumption() <= now {
             state.resume_waits(now);
         }
+        if state.next_grant_check() <= now {
+            state.check_contested_grants(now);
+        }
 
         if state.has_ended() {
             // The driver ends in its own task, where it can deliver the last events.
@@ -235,7 +240,9 @@ pub(super) fn run_event_loop<M: Backend, R: Runtime>(
         // Nothing is left to do. Find the earliest time at which the driver must run again.
         let requested_wake_time = replace(&mut state.requested_wake_time, Tick::MAX);
         let due = state.backend.deadline(now).min(requested_wake_time);
-        let due = due.min(state.next_resumption());
+        let due = due
+            .min(state.next_resumption())
+            .min(state.next_grant_check());
         let mut due = due.min(state.watchers.take_due_wakers(now, &mut state.wakers));
         // A timer does not count a suspension of the machine, but the clock does (rule S12).
         if state.backend.leases().holds_any_lock() {
@@ -278,12 +285,12 @@ impl<M: Backend, R: Runtime> Drop for ConnectionDriver<M, R> {
         }
         // Close the client, so that it sends its last commands and reports its last events. Then
         // wait for the replies. Releases that get no reply are reported as unconfirmed.
-        self.shared.change_and_send(|state, now| state.close(now));
+        self.shared.close_without_driver();
         self.shared.wait_for_releases();
         let _dropped_after_unlock = self.shared.change_and_send(|state, now| {
             state.handle_driver_end(now);
             state.resume_reading_in_driver();
-            let wakers = [state.driver_waker.take(), state.grant_waker.take()];
+            let wakers = [state.driver_waker.take(), state.work_waker.take()];
             (wakers, take(&mut state.new_tasks))
         });
     }

@@ -37,10 +37,10 @@ impl Pulse {
 
     /// Returns how the driver is doing on its worst connection.
     ///
-    /// Returns `None` if there is no lock and no request. The next grant then wakes `on_grant`, and
+    /// Returns `None` if there is no lock and no request. The next request then wakes `on_work`, and
     /// the end of the driver drops it.
-    pub(super) fn beat(&self, on_grant: &Waker) -> Option<Beat> {
-        self.connections().filter_map(|it| it.beat(on_grant)).min()
+    pub(super) fn beat(&self, on_work: &Waker) -> Option<Beat> {
+        self.connections().filter_map(|it| it.beat(on_work)).min()
     }
 
     /// Does once what the driver would do now, and returns when to do that again. Until the driver
@@ -51,9 +51,16 @@ impl Pulse {
         pauses.map(Demand::pause).min().unwrap_or(Duration::ZERO)
     }
 
-    /// Returns who is told of a stall, or `None` if the client has no observers.
+    /// Returns who is told of a stall.
     pub(super) fn audience(&self) -> Option<Audience> {
-        self.main.upgrade()?.audience()
+        Some(self.main.upgrade()?.audience())
+    }
+
+    /// Returns the shortest lease of the locks that are held.
+    pub(super) fn shortest_lease(&self) -> Option<Duration> {
+        self.connections()
+            .filter_map(|it| it.shortest_lease())
+            .min()
     }
 
     fn connections(&self) -> impl Iterator<Item = Arc<dyn Connection>> {
@@ -63,8 +70,9 @@ impl Pulse {
 }
 
 pub(super) trait Connection: Send + Sync {
-    fn beat(&self, on_grant: &Waker) -> Option<Beat>;
+    fn beat(&self, on_work: &Waker) -> Option<Beat>;
     /// Returns `None` if the connection has nothing to do.
     fn stand_in(&self, cx: &mut Context<'_>) -> Option<Demand>;
-    fn audience(&self) -> Option<Audience>;
+    fn audience(&self) -> Audience;
+    fn shortest_lease(&self) -> Option<Duration>;
 }

@@ -2,6 +2,9 @@
 
 use std::mem::replace;
 use std::task::{Context, Waker};
+use std::time::Duration;
+
+use tenure_core::time::Tick;
 
 use super::Shared;
 use super::backend::Backend;
@@ -12,14 +15,17 @@ use super::watchdog::vigil::{Beat, Demand};
 use crate::os::runtime::Runtime;
 
 impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
-    fn beat(&self, on_grant: &Waker) -> Option<Beat> {
-        let mut state = self.lock();
+    fn beat(&self, on_work: &Waker) -> Option<Beat> {
+        // The `dial` of a program can block under this mutex, and other clients need the watchdog.
+        let Some(mut state) = self.try_lock() else {
+            return Some(Beat::Unknown);
+        };
         if state.driver_ended {
             return None;
         }
-        // A request counts like a lock, because its grant may be waiting to be read.
-        if state.backend.leases().is_empty() {
-            state.grant_waker = Some(on_grant.clone());
+        state.is_watched = true;
+        if !state.has_work() {
+            state.work_waker = Some(on_work.clone());
             return None;
         }
         if state.is_stalled {
@@ -29,12 +35,23 @@ impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
         // A driver that has yielded has no timer, so the deadlines of the leases count too.
         let now = self.runtime.now();
         let wake_time = state.timer_deadline.min(state.requested_wake_time);
-        Some(Beat::at(now, wake_time.min(state.backend.deadline(now))))
+        let wake_time = wake_time.min(state.next_grant_check()).min(state.probed_at);
+        let beat = Beat::at(now, wake_time.min(state.backend.deadline(now)));
+
+        // No deadline shows that a reply lies unread, or that a request was never sent.
+        let has_io = state.backend.awaits_socket() || state.batched_request_count > 0;
+        if has_io && state.probed_at == Tick::MAX {
+            state.probed_at = now;
+            let driver = state.driver_waker.clone();
+            drop(state);
+            driver.into_iter().for_each(Waker::wake);
+        }
+        Some(beat)
     }
 
     fn stand_in(&self, cx: &mut Context<'_>) -> Option<Demand> {
         let demand = self.with_state(|state| {
-            if state.driver_ended || state.backend.leases().is_empty() {
+            if state.driver_ended || !state.has_work() {
                 return None;
             }
             // The sockets are about to forget the driver's waker. So wake the driver now: it then
@@ -58,10 +75,14 @@ impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
         demand
     }
 
-    fn audience(&self) -> Option<Audience> {
-        (!self.observers.is_empty()).then(|| Audience {
+    fn audience(&self) -> Audience {
+        Audience {
             observers: self.observers.clone(),
             store: self.store_name,
-        })
+        }
+    }
+
+    fn shortest_lease(&self) -> Option<Duration> {
+        self.try_lock()?.shortest_lease()
     }
 }

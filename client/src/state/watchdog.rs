@@ -1,7 +1,7 @@
 //! The thread that keeps locks renewed while their runtime is busy or blocked. Decision 24 gives
 //! the reasons.
 //!
-//! One thread of the process watches each client from a grant until it has no lock and no request.
+//! One thread of the process watches each client from a request until it has no lock and no request.
 //! [`vigil`] decides what to do about a late driver, and this file carries that out.
 
 pub(super) mod reporter;
@@ -55,7 +55,7 @@ impl Watch {
         self.0.allows_stand_in
     }
 
-    /// Watches the driver from its first grant on.
+    /// Watches the driver from its first request on.
     pub fn start(self, executor: impl Executor) {
         let client = Arc::new(Client {
             pulse: self.0,
@@ -64,9 +64,9 @@ impl Watch {
             is_queued: AtomicBool::new(false),
             reporter: Reporter::default(),
         });
-        let on_grant = Waker::from(Arc::clone(&client));
-        if client.pulse.beat(&on_grant).is_some() {
-            on_grant.wake();
+        let on_work = Waker::from(Arc::clone(&client));
+        if client.pulse.beat(&on_work).is_some() {
+            on_work.wake();
         }
     }
 }
@@ -80,11 +80,11 @@ static QUEUE: Mutex<Option<(OwnerProcess, Weak<Queue>)>> = Mutex::new(None);
 /// What the thread knows of a client.
 ///
 /// While the client is watched, the thread owns this. Otherwise the client does, as the waker for
-/// its next grant. During a stall, it also takes the place of the driver's waker.
+/// its next request. During a stall, it also takes the place of the driver's waker.
 struct Client {
     pulse: Pulse,
     executor: Box<dyn Executor>,
-    /// Set by the first grant. `None` if the thread could not be started.
+    /// Set by the first request. `None` if the thread could not be started.
     queue: OnceLock<Option<Arc<Queue>>>,
     is_queued: AtomicBool,
     reporter: Reporter,
@@ -168,7 +168,7 @@ impl Watchdog {
                 Some(due_at) => self.next_round_at = self.next_round_at.min(due_at),
                 None => drop(self.watched.remove(&key)),
             },
-            // Pause before the first look. Until then, further grants cost their client nothing,
+            // Pause before the first look. Until then, further requests cost their client nothing,
             // and the next client finds this thread even if the last one has ended.
             None => drop(self.watched.insert(key, Watched::new(client))),
         }
@@ -232,6 +232,10 @@ impl Watched {
                     if let Some((duration, audience)) =
                         report.and_then(|it| Some((it, client.pulse.audience()?)))
                     {
+                        let lease = client.pulse.shortest_lease();
+                        if lease.is_some_and(|it| self.vigil.has_just_outlasted(it)) {
+                            audience.warn(duration);
+                        }
                         client.reporter.report(audience, duration);
                     }
                     pause

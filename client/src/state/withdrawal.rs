@@ -11,6 +11,10 @@ use tenure_core::time::Tick;
 
 use super::watchers::{Wakers, replace_waker};
 
+/// How long the first grant after a wait waits for its caller. The watchdog needs the rest of a
+/// second to notice the stall.
+pub(super) const CONTESTED_LIMIT: Duration = Duration::from_millis(800);
+
 /// How long a grant waits for its caller. That time doubles after each withdrawal, or a caller
 /// that is only slow would never get its lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

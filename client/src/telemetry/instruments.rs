@@ -29,6 +29,7 @@ pub(super) enum Metric {
     OnceCalls,
     LastSuccess,
     UnattendedHandlers,
+    WorkFailures,
 }
 
 impl Metric {
@@ -44,6 +45,7 @@ impl Metric {
             Metric::StalledTime => "How long a busy or blocked runtime has not run the client",
             Metric::OnceCalls => "Calls of once that ran their work or got a stored result",
             Metric::LastSuccess => "When a periodic job last succeeded, as Unix time",
+            Metric::WorkFailures => "Terms of leaders and scheduled runs that have failed",
             Metric::UnattendedHandlers => {
                 "HTTP handlers that run now, although their clients have left"
             }
@@ -124,6 +126,7 @@ pub(super) fn record(instruments: &impl Instruments, event: &Event<'_>) {
             write(Metric::OnceCalls, 1.0, &[(ONCE_OUTCOME, Some(outcome))]);
         }
         &Event::Unattended { change, .. } => write(Metric::UnattendedHandlers, change.into(), &[]),
+        Event::WorkFailed { .. } => write(Metric::WorkFailures, 1.0, &[]),
         Event::Abandoned { held, .. } => record_hold_end("abandoned", held),
         Event::Lost { lost, held, .. } => {
             record_hold_end("lost", held);

@@ -60,9 +60,11 @@ impl Instruments for Metrics {
             | Metric::Connections
             | Metric::UnattendedHandlers => gauge!(name, labels).increment(value),
             Metric::LastSuccess => gauge!(name, labels).set(value),
-            Metric::OnceCalls | Metric::Losses | Metric::LateRenewals | Metric::StalledTime => {
-                counter!(name, labels).increment(1)
-            }
+            Metric::OnceCalls
+            | Metric::Losses
+            | Metric::LateRenewals
+            | Metric::StalledTime
+            | Metric::WorkFailures => counter!(name, labels).increment(1),
         }
     }
 }
@@ -85,6 +87,7 @@ fn describe_all() {
         Metric::Losses,
         Metric::LateRenewals,
         Metric::StalledTime,
+        Metric::WorkFailures,
     ] {
         describe_counter!(name(metric), metric.help());
     }
@@ -102,6 +105,7 @@ fn name(metric: Metric) -> &'static str {
         Metric::StalledTime => "tenure_stalled_seconds_total",
         Metric::OnceCalls => "tenure_once_calls_total",
         Metric::LastSuccess => "tenure_once_last_success_timestamp_seconds",
+        Metric::WorkFailures => "tenure_work_failures_total",
         Metric::UnattendedHandlers => "tenure_http_unattended",
     }
 }

@@ -37,6 +37,7 @@ pub struct OpenTelemetry {
     losses: Counter<u64>,
     late_renewals: Counter<u64>,
     stalled_time: Counter<u64>,
+    work_failures: Counter<u64>,
 }
 
 /// The upper bounds of the histogram buckets, in seconds.
@@ -91,6 +92,11 @@ impl OpenTelemetry {
                 .with_description(Metric::LastSuccess.help())
                 .build(),
             losses: counter("tenure.lock.losses", "{loss}", Metric::Losses.help()),
+            work_failures: counter(
+                "tenure.work.failures",
+                "{failure}",
+                Metric::WorkFailures.help(),
+            ),
             stalled_time: counter("tenure.stalled", "s", Metric::StalledTime.help()),
             late_renewals: counter(
                 "tenure.lock.late_renewals",
@@ -130,6 +136,7 @@ impl Instruments for OpenTelemetry {
             Metric::OnceCalls => self.once_calls.add(1, &labels),
             Metric::LastSuccess => self.last_success.record(value, &labels),
             Metric::StalledTime => self.stalled_time.add(1, &labels),
+            Metric::WorkFailures => self.work_failures.add(1, &labels),
             Metric::Losses => self.losses.add(1, &labels),
             Metric::LateRenewals => self.late_renewals.add(1, &labels),
         }

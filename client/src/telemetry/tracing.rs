@@ -42,6 +42,10 @@ struct LockLog {
 }
 
 impl Observer for Tracing {
+    fn logs(&self) -> bool {
+        true
+    }
+
     fn request_started(&self, lock: &ObservedLock<'_>) -> Option<LockContext> {
         let span = info_span!(
             "tenure.acquire",

@@ -59,6 +59,12 @@ async fn record_every_metric(config: &Config) {
         let once = job.once(Period::days(364), async |_| Ok::<_, Error>(()));
         once.await.unwrap();
     }
+    let fail = async |_| Err::<(), _>(Error::QueueFull);
+    locks
+        .lock("scheduler")
+        .lead(pending::<()>(), fail)
+        .await
+        .unwrap_err();
     let leader = locks
         .lock("scheduler")
         .lead(pending::<()>(), |_| pending::<Result<(), Error>>());
@@ -152,6 +158,7 @@ async fn both_metrics_libraries_export_what_the_dashboard_reads() {
         let times = gauges.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap());
         assert_eq!(times.filter(|time| *time > 1e9).count(), 2, "{text}");
         assert!(text.contains("tenure_stalled_seconds_total{"), "{text}");
+        assert!(text.contains("tenure_work_failures_total{"), "{text}");
         // The leader has its name, and loses nothing when it steps down.
         assert!(
             text.contains("tenure_lock_name=\"scheduler\"") && !text.contains("closed"),

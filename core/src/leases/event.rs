@@ -1,6 +1,7 @@
 //! The events that the table reports to callers and holders.
 
 use alloc::boxed::Box;
+use alloc::string::String;
 use core::fmt;
 use core::time::Duration;
 
@@ -88,6 +89,19 @@ pub struct Holder {
     /// Whether Redis has restarted since the waiter saw this holder, and may have lost its lock. The
     /// holder may have finished, but the waiter honours the lease until it ends.
     pub seen_before_restart: bool,
+    pub(crate) lock: LockName,
+}
+
+/// The name of a holder's lock, for messages. It does not tell holders apart. The second box keeps
+/// every event small.
+#[derive(Clone, Debug, Default, Eq)]
+#[expect(clippy::box_collection)]
+pub(crate) struct LockName(pub(crate) Option<Box<String>>);
+
+impl PartialEq for LockName {
+    fn eq(&self, _: &LockName) -> bool {
+        true
+    }
 }
 
 /// The reason for a failure, with the error text of the server.
@@ -125,6 +139,7 @@ impl Holder {
         remaining: None,
         released_early: false,
         seen_before_restart: false,
+        lock: LockName(None),
     };
 
     /// Creates a holder with this label.

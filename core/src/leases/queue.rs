@@ -128,6 +128,12 @@ pub fn watch_for_wait(table: &mut LeaseTable, id: LeaseId) {
     new_waiters.extend(has_to_wait.then_some(id));
 }
 
+/// Returns whether a request was refused, or has followed another one of this client.
+#[inline]
+pub fn has_competed(table: &LeaseTable, id: LeaseId) -> bool {
+    (table.slot(id)).is_some_and(|it| it.last_seen.is_some() || it.lease.attempt() > 1)
+}
+
 /// Reports the first refusal of a request, also for those that would have entered with it.
 pub(super) fn report_refusal(slots: &[Slot], id: LeaseId, new_waiters: &mut Vec<LeaseId>) {
     let slot = &slots[id.index()];

@@ -260,7 +260,7 @@ async fn in_transaction_reports_how_each_call_has_ended() {
                 let paid: Once<_> = database.once(key.name(), key.keep(), work).await.unwrap();
                 key.check(paid).unwrap();
             }
-            1 => _ = begin(&key).attempt.unwrap().give_up(),
+            1 => _ = begin(&key).attempt.unwrap().give_up(b"a"),
             _ => {
                 begin(&key).begin_work();
                 pending().await

@@ -2,12 +2,14 @@
 
 use std::assert_matches;
 use std::future::pending;
-use std::process::Command;
+use std::io::{BufRead as _, BufReader, stdin};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tenure_client::once::Period;
 use tenure_client::{Config, Error, Event, Locks, Observer};
+use tokio::runtime::Builder;
 use tokio::time::sleep;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -47,18 +49,61 @@ async fn errors_of_lead_and_schedule_reach_the_observers() {
     assert_eq!(reports[2], "job: no input");
 }
 
-#[tokio::test(start_paused = true)]
-async fn without_observers_errors_of_lead_and_schedule_reach_standard_error() {
-    const IS_CHILD: &str = "TENURE_TEST_FAIL_IN_TASKS";
-    if std::env::var_os(IS_CHILD).is_some() {
-        return fail_in_tasks(&tenure_tokio::memory()).await;
+struct Logs(bool);
+
+impl Observer for Logs {
+    fn event(&self, _: &Event<'_>) {}
+
+    fn logs(&self) -> bool {
+        self.0
     }
+}
+
+/// Makes this program a child, and says whether its observer logs.
+const CHILD: &str = "TENURE_TEST_OBSERVER_LOGS";
+
+fn config_of_child() -> Option<Config> {
+    let logs = std::env::var(CHILD).ok()? == "true";
+    Some(Config::in_memory().observe(Logs(logs)))
+}
+
+fn child(test: &str, logs: bool) -> Command {
     let mut child = Command::new(std::env::current_exe().unwrap());
-    let output = child
-        .arg("reach_standard_error")
-        .env(IS_CHILD, "1")
-        .output();
-    let printed = String::from_utf8(output.unwrap().stderr).unwrap();
+    child.arg(test).env(CHILD, logs.to_string());
+    child
+}
+
+#[test]
+fn stall_that_outlasts_a_lease_is_printed() {
+    if let Some(config) = config_of_child() {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let locks = runtime.block_on(async { tenure_tokio::memory_config(&config).unwrap() });
+        let request = locks.lock("a").lease(Duration::from_secs(4));
+        let _lock = runtime.block_on(request.acquire()).unwrap();
+        return drop(stdin().read_line(&mut String::new()));
+    }
+    let mut child = child("stall_that_outlasts_a_lease", false);
+    let child = child.stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut child = child.stderr(Stdio::piped()).spawn().unwrap();
+    let line = BufReader::new(child.stderr.take().unwrap()).lines().next();
+    child.wait().unwrap();
+    let line = line.unwrap().unwrap();
+    assert!(
+        line.starts_with("tenure: the runtime has been busy or blocked for 4 s"),
+        "{line}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_of_lead_and_schedule_reach_standard_error_unless_an_observer_logs() {
+    if let Some(config) = config_of_child() {
+        return fail_in_tasks(&tenure_tokio::memory_config(&config).unwrap()).await;
+    }
+    let [printed, beside_a_log] = [false, true].map(|logs| {
+        let output = child("reach_standard_error", logs).output().unwrap();
+        String::from_utf8(output.stderr).unwrap()
+    });
+    assert_eq!(beside_a_log, "");
     let lines = Vec::from_iter(printed.lines());
     assert_eq!(
         lines[0],
@@ -118,4 +163,26 @@ async fn run_or_skip_does_not_skip_for_a_lock_that_its_work_finds_taken() {
         .run_or_skip(|_| locks.try_acquire("b"))
         .await;
     assert_matches!(result, Err(Error::Taken { .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_of_a_taken_lock_names_it() {
+    let locks = tenure_tokio::memory();
+    let _other = locks.acquire("b\n").await.unwrap();
+    let wait = Duration::from_secs(1);
+    for error in [
+        locks.try_acquire("b\n").await.unwrap_err(),
+        locks.lock("b\n").wait(wait).await.unwrap_err(),
+        locks
+            .lock_all(["a", "b\n"])
+            .try_acquire()
+            .await
+            .unwrap_err(),
+        locks.lock_all(["a", "b\n"]).wait(wait).await.unwrap_err(),
+    ] {
+        assert!(
+            error.to_string().starts_with(r"the lock `b\n` is held by "),
+            "{error}"
+        );
+    }
 }

@@ -7,10 +7,11 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
+use tenure_client::runtime::memory_with;
 use tenure_client::{Cause, Config, Error, Event, Held, Lock, Locks, Observer};
 use tenure_support::wait::LONG;
 use tenure_support::wait_until;
-use tenure_tokio::memory_config;
+use tenure_tokio::{TokioRuntime, memory_config, watched};
 use tokio::runtime::{Builder, Runtime};
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -194,4 +195,13 @@ fn client_gets_no_help_once_time_is_paused() {
         thread::sleep(TIME_TO_STAND_IN);
         assert!(lock.remaining() <= remaining);
     }
+}
+
+#[test]
+fn driver_of_the_program_can_be_watched() {
+    let runtime = current_thread();
+    let (locks, driver) = memory_with(TokioRuntime::new(), &Config::in_memory()).unwrap();
+    let _context = runtime.enter();
+    runtime.spawn(watched(driver));
+    wait_for_renewals(&hold(&runtime, &locks, "a"), 3);
 }

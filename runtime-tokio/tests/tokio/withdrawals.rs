@@ -15,8 +15,9 @@ use tenure_client::{Config, Error, Event, Locks, Observer};
 use tenure_tokio::{TokioRuntime, TokioStream, TokioTimer, memory_config};
 use tokio::time::sleep;
 
-/// The default lease. A grant first waits two thirds of it for its caller.
+/// The default lease. A free lock first waits two thirds of it for its caller.
 const LEASE: Duration = Duration::from_secs(30);
+const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_hours(1);
 
 /// A runtime whose driver outlasts its callers, as with `into_async`.
@@ -96,9 +97,9 @@ async fn rule_s6_grant_of_a_hung_caller_is_withdrawn_and_its_next_poll_asks_agai
     let mut standby = start(locks.acquire("a"));
     holder.release().await.unwrap();
 
-    sleep(LEASE / 2).await;
+    sleep(SECOND / 2).await;
     assert!(locks.try_acquire("a").await.is_err());
-    sleep(LEASE / 2 + LEASE / 10).await;
+    sleep(SECOND / 2).await;
     let rival = locks.try_acquire("a").await.unwrap();
     assert!(poll_once(&mut standby).is_pending());
     assert_eq!(
@@ -132,7 +133,7 @@ async fn slow_caller_gets_its_lock_because_the_limit_doubles() {
     let (locks, _) = detached();
     let mut holder = locks.acquire("a").await.unwrap();
     let mut slow = start(locks.acquire("a"));
-    // The limits are 20, 40, 80 and 160 s.
+    // The limits are 0.8, 40, 80 and 160 s.
     for _ in 0..3 {
         holder.release().await.unwrap();
         sleep(4 * LEASE).await;

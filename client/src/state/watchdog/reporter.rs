@@ -10,11 +10,33 @@ use std::thread;
 use std::time::Duration;
 
 use crate::observers::observer::{Event, Observer, call_each};
+use crate::observers::standard_error::{is_logged, print_line};
 
 /// The observers of a client.
 pub(in crate::state) struct Audience {
     pub(in crate::state) observers: Vec<Arc<dyn Observer>>,
     pub(in crate::state) store: &'static str,
+}
+
+impl Audience {
+    /// Tells the user of a stall that has outlasted a lease, unless an observer logs it.
+    pub(super) fn warn(&self, duration: Duration) {
+        let observers = self.observers.clone();
+        spawn(move || {
+            if !is_logged(&observers) {
+                print_line(&format!(
+                    "the runtime has been busy or blocked for {} s, and this process keeps its locks",
+                    duration.as_secs()
+                ));
+            }
+        });
+    }
+}
+
+/// If the system refuses the thread, the report is left out.
+fn spawn(report: impl FnOnce() + Send + 'static) {
+    let thread = thread::Builder::new().name("tenure-stalls".to_owned());
+    let _ = thread.spawn(report);
 }
 
 /// Reports the stalls of one client.
@@ -42,10 +64,7 @@ impl Reporter {
                 }
             }
         };
-        // If the system refuses the thread, the next report follows in a second.
-        let _ = thread::Builder::new()
-            .name("tenure-stalls".to_owned())
-            .spawn(deliver);
+        spawn(deliver);
     }
 
     fn busy(&self) -> MutexGuard<'_, BTreeSet<usize>> {

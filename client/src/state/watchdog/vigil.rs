@@ -8,7 +8,7 @@ use tenure_core::time::Tick;
 /// How late a driver may be, and then how long it has to follow a nudge. Help that was not needed
 /// does no harm.
 const TOLERANCE: Duration = Duration::from_millis(50);
-/// The longest pause between two looks. A grant does not end it, so it must be short enough for
+/// The longest pause between two looks. A request does not end it, so it must be short enough for
 /// a lease of 1 s, whose first renewal is due after 200 ms.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// The pause during a stall while a reply or a connection is missing. A stuck runtime does not say
@@ -23,6 +23,8 @@ pub(in crate::state) enum Beat {
     /// The driver has not run since the watchdog last stood in for it.
     Stalled,
     Late,
+    /// Another thread uses the client.
+    Unknown,
     /// The driver is late unless it runs within this time.
     OnTime(Duration),
 }
@@ -72,6 +74,7 @@ pub(super) struct Vigil {
     was_late: bool,
     /// How long the current stall has lasted.
     stalled_for: Duration,
+    has_outlasted_lease: bool,
 }
 
 impl Vigil {
@@ -80,16 +83,21 @@ impl Vigil {
             allows_stand_in,
             was_late: false,
             stalled_for: Duration::ZERO,
+            has_outlasted_lease: false,
         }
     }
 
     /// `elapsed` is the time since the last look.
     pub(super) fn decide(&mut self, beat: Beat, elapsed: Duration) -> Action {
-        let was_late = std::mem::replace(&mut self.was_late, beat == Beat::Late);
-        if beat != Beat::Stalled {
-            self.stalled_for = Duration::ZERO;
+        let was_late = self.was_late;
+        if beat != Beat::Unknown {
+            self.was_late = beat == Beat::Late;
+        }
+        if matches!(beat, Beat::Late | Beat::OnTime(_)) {
+            (self.stalled_for, self.has_outlasted_lease) = (Duration::ZERO, false);
         }
         match beat {
+            Beat::Unknown => Action::Wait(SOCKET_PAUSE),
             Beat::OnTime(time_left) => Action::Wait(time_left.clamp(TOLERANCE, MAX_PAUSE)),
             Beat::Late if was_late && self.allows_stand_in => Action::StandIn { report: None },
             Beat::Late => Action::Nudge(TOLERANCE),
@@ -97,6 +105,11 @@ impl Vigil {
                 report: self.prolong_stall(elapsed),
             },
         }
+    }
+
+    /// Returns `true` once for each stall that lasts longer than `lease`.
+    pub(super) fn has_just_outlasted(&mut self, lease: Duration) -> bool {
+        self.stalled_for > lease && !std::mem::replace(&mut self.has_outlasted_lease, true)
     }
 
     /// Returns the duration of the stall if a report is due.

@@ -1,6 +1,5 @@
 //! What `once` does about a server that evicts keys.
 
-use std::io::{Write as _, stderr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -8,6 +7,7 @@ use tenure_core::commands::Risk;
 use tenure_core::queries::{Answer, EvictedKeys, Eviction, Query};
 
 use crate::api::queries::QueryFuture;
+use crate::observers::standard_error::print_line;
 use crate::state::handle::Handle;
 use crate::types::error::Error;
 
@@ -56,9 +56,11 @@ pub(super) fn report_risk(handle: &Handle) {
         return;
     }
     let risk = Risk::MayEvictRecords;
-    match handle.ops() {
-        Ok(ops) if ops.has_observers() => ops.report_risk(risk),
-        // `eprintln!` would panic on a closed pipe.
-        _ => drop(stderr().write_all(format!("tenure: {risk}\n").as_bytes())),
+    let ops = handle.ops().ok();
+    if !ops.is_some_and(|it| it.is_logged()) {
+        print_line(&risk.to_string());
+    }
+    if let Some(ops) = ops {
+        ops.report_risk(risk);
     }
 }

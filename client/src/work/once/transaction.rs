@@ -21,6 +21,8 @@ use crate::work::results::value::Value;
 /// One call of `once` in a transaction.
 #[derive(Debug)]
 pub struct InTransaction {
+    /// The name of the work.
+    pub name: Box<[u8]>,
     /// The key of the record.
     pub key: Vec<u8>,
     /// A name for the savepoint before the work. No other running call has it, because the work
@@ -47,6 +49,7 @@ impl InTransaction {
         }
         let number = CallNumber::take();
         Ok(InTransaction {
+            name: name.into(),
             key: Config::in_memory().key(name)?,
             savepoint: format!("tenure_once_{}", number.0),
             _number: number,

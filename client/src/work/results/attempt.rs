@@ -9,8 +9,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use tenure_core::internal::set_lock_name;
 use tenure_core::leases::Holder;
 
+use crate::os::printable::escape_unprintable;
 use crate::types::error::Error;
 
 /// How long a retry waits without a place. Most payments end in this time.
@@ -119,11 +121,11 @@ impl Attempt {
     }
 
     /// Call this if the other transaction has outlasted the wait. Returns the error of the call.
-    pub fn give_up(&self) -> Error {
+    pub fn give_up(&self, name: &[u8]) -> Error {
         self.has_given_up.store(true, Ordering::Relaxed);
-        Error::Taken {
-            holder: Holder::UNKNOWN,
-        }
+        let mut holder = Holder::UNKNOWN;
+        set_lock_name(&mut holder, escape_unprintable(name));
+        Error::Taken { holder }
     }
 
     /// Call this before the work.

@@ -232,7 +232,7 @@ async fn claim<S: Statements, E: From<tenure_client::Error> + From<S::Error>>(
         return Ok(found);
     }
     transaction.execute(&undo_sql(call)).await?;
-    Err(attempt.give_up().into())
+    Err(attempt.give_up(&call.name).into())
 }
 
 /// Returns the result in a record, unless that is another tenant's.

@@ -39,7 +39,7 @@ pub(super) async fn look<
                 let again = after(wait_for_gate_sql(call, wait.limit_ms));
                 let found = transaction.query(&again).await?;
                 wait.end();
-                Some(found.ok_or_else(|| attempt.give_up())?)
+                Some(found.ok_or_else(|| attempt.give_up(&call.name))?)
             }
             None => {
                 let again = after(format!(

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tenure_blocking::BlockingLock;
 use tenure_client::runtime::Driver;
-use tenure_client::{Config, Credentials, Event, Held, Lock, Locks, Observer};
+use tenure_client::{Config, Credentials, Error, Event, Held, Lock, Locks, Observer};
 use tenure_support::busy::{LEASE, STEP, STEPS, Steps, assert_no_step_beside_a_rival};
 use tenure_support::wait::LONG;
 use tenure_support::{Authority, Cluster, Failure, Proxy, Server, ServerVersion, Side};
@@ -374,4 +374,178 @@ fn rule_s6_caller_that_hangs_during_the_attempts_of_a_set_keeps_no_lock() -> Out
         assert!(runtime.block_on(set)?.is_held());
         Ok(())
     })
+}
+
+#[test]
+fn stuck_process_keeps_its_place_and_a_free_lock_but_gives_up_a_grant_after_a_wait() -> Outcome {
+    let server = Server::start(kind(), &[])?;
+    let proxy = Proxy::start(server.addr())?;
+    let runtime = current_thread();
+    let (stalled, has_stalled) = channel();
+    let config = Config::from_url(&proxy.url())?.observe(OnStall(stalled));
+    let stuck = runtime.block_on(tenure_tokio::connect_config(&config))?;
+    let healthy = tenure_blocking::connect(&server.url())?;
+    let holder = healthy.request("queue").fair().acquire()?;
+    let mut free = stuck.lock("free").lease(HOUR).acquire();
+    let mut waiter = stuck.lock("queue").lease(HOUR).fair().acquire();
+    poll_before_reply(&mut free, &proxy);
+    poll_before_reply(&mut waiter, &proxy);
+    for _ in 0..3 {
+        has_stalled.recv_timeout(LONG)?;
+    }
+    assert_eq!(healthy.inspect("queue")?.unwrap().waiters.len(), 1);
+
+    // The usual withdrawal would take 40 minutes.
+    holder.release()?;
+    healthy
+        .request("queue")
+        .fair()
+        .wait(LONG)
+        .acquire()?
+        .release()?;
+    assert!(server.client()?.exists(&key_of("free"))?);
+    assert!(runtime.block_on(waiter)?.is_held());
+    Ok(())
+}
+
+#[test]
+fn request_to_a_client_whose_runtime_is_idle_obeys_its_wait() -> Outcome {
+    let server = Server::start(kind(), &[])?;
+    server
+        .client()?
+        .set(&key_of("taken"), "another's", Some(HOUR))?;
+    let (idle, other) = (current_thread(), current_thread());
+    let locks = idle.block_on(tenure_tokio::connect(&server.url()))?;
+    let calls = async {
+        let refusal = locks
+            .lock("taken")
+            .wait(Duration::from_secs(3))
+            .await
+            .unwrap_err();
+        assert!(matches!(refusal, Error::Taken { .. }), "{refusal}");
+        locks.inspect("taken").await?;
+        locks.acquire("free").await.map(drop)
+    };
+    other.block_on(async { tokio::time::timeout(LONG, calls).await })??;
+    Ok(())
+}
+
+#[test]
+fn dial_that_blocks_costs_another_client_no_renewal() -> Outcome {
+    let [server, other_server] = [(); 2].map(|()| Server::start(kind(), &[]).unwrap());
+    let address = server.addr();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    let ((began, has_begun), (end, has_ended)) = (channel(), channel::<()>());
+    let (has_ended, has_dialled) = (Mutex::new(has_ended), AtomicBool::new(false));
+    let dial = move |_| {
+        if has_dialled.swap(true, SeqCst) {
+            let _ = (began.send(()), has_ended.lock().unwrap().recv());
+        }
+        tokio::net::TcpStream::connect(address)
+    };
+    let config = Config::from_url(&server.url())?;
+    let dialling = runtime.block_on(tenure_tokio::connect_over(&config, dial))?;
+    let _watched = runtime.block_on(hold(&dialling, "a"));
+    let lock = connect_and_hold(&runtime, &Config::from_url(&other_server.url())?);
+    // A panic must drop this before the guards, which need the mutex.
+    let _end = end;
+
+    cut_connections(&server)?;
+    has_begun.recv_timeout(LONG)?;
+    (0..3).for_each(|_| wait_for_renewals(&lock));
+    Ok(())
+}
+
+/// Ends a runtime while blocking work keeps the lock `a`, and calls `meanwhile` under that work.
+fn end_runtime_under_blocking_work(open: impl Fn() -> Locks, meanwhile: impl FnOnce(&Locks)) {
+    let (ending, rivals) = (
+        current_thread(),
+        Builder::new_multi_thread().enable_all().build().unwrap(),
+    );
+    let [locks, rival] = [&ending, &rivals].map(|it| it.block_on(async { open() }));
+    let ((stopped, has_stopped), (end, has_ended)) = (channel(), channel::<()>());
+    ending.block_on(async move {
+        let lock = hold(&locks, "a").await;
+        let (began, has_begun) = tokio::sync::oneshot::channel();
+        tokio::task::spawn_blocking(lock.keep_for(move |held| {
+            let _ = began.send(());
+            wait_until("the work is told to stop", || held.check().is_err());
+            let _ = (stopped.send(()), has_ended.recv());
+        }));
+        has_begun.await.unwrap();
+    });
+    thread::scope(|scope| {
+        let _end = end;
+        scope.spawn(|| drop(ending));
+        has_stopped.recv_timeout(LONG).unwrap();
+        meanwhile(&rival);
+    });
+}
+
+#[test]
+fn blocking_work_keeps_its_lock_after_the_end_of_the_runtime() -> Outcome {
+    let (_server, url) = tls_server()?;
+    let directory = tempfile::tempdir()?;
+    let (redis, file) = (
+        Config::from_url(&url)?,
+        Config::in_file(directory.path().join("db")),
+    );
+    let opens: [&dyn Fn() -> Locks; 2] =
+        [&|| tenure_tokio::connect_lazily(&redis).unwrap(), &|| {
+            tenure_tokio::open_with(&file, tenure_sqlite::open).unwrap()
+        }];
+    for open in opens {
+        end_runtime_under_blocking_work(open, |rival| {
+            let left = || {
+                smol::block_on(rival.inspect("a"))
+                    .unwrap()
+                    .unwrap()
+                    .remaining
+            };
+            for _ in 0..3 {
+                let mut before = left();
+                wait_until("a renewal", || {
+                    let left = left();
+                    left > std::mem::replace(&mut before, left)
+                });
+            }
+        });
+        current_thread().block_on(async { open().lock("a").wait(LONG).await.map(drop) })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn broken_connection_after_the_end_of_the_runtime_causes_no_panic() -> Outcome {
+    let server = Server::start(kind(), &[])?;
+    let (failed, failures) = channel();
+    let config = Config::from_url(&server.url())?.observe(OnConnectFailed(failed));
+    let kept = Mutex::new(Vec::new());
+    let open = || {
+        let locks = tenure_tokio::connect_lazily(&config).unwrap();
+        kept.lock().unwrap().push(locks.clone());
+        locks
+    };
+    end_runtime_under_blocking_work(open, |_| {
+        cut_connections(&server).unwrap();
+        wait_until("the attempt to connect fails", || {
+            // Any call delivers the events.
+            drop(smol::block_on(kept.lock().unwrap()[0].try_acquire("b")));
+            failures.try_recv().is_ok()
+        });
+    });
+    Ok(())
+}
+
+struct OnConnectFailed(Sender<()>);
+
+impl Observer for OnConnectFailed {
+    fn event(&self, event: &Event<'_>) {
+        if matches!(event, Event::ConnectFailed { .. }) {
+            let _ = self.0.send(());
+        }
+    }
 }
