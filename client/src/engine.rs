@@ -61,7 +61,7 @@
 //! # async fn main() -> Result<(), tenure_client::Error> {
 //! let config = Config::for_store("generous", "generous://?prefix=app:")?;
 //! let (locks, driver) = open_with(tenure::runtime::TokioRuntime::new(), &config, Generous)?;
-//! tokio::spawn(driver);
+//! tokio::spawn(tenure::runtime::watched(driver));
 //! let lock = locks.acquire("a").await?;
 //! assert!(lock.release().await?.confirmed);
 //! # Ok(()) }

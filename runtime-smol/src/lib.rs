@@ -221,7 +221,7 @@ pub fn memory_config(config: &Config) -> Result<Locks, Error> {
 ///     tenure::smol::runtime::SmolRuntime::new(),
 ///     &Config::in_memory(),
 /// )?;
-/// tenure::smol::runtime::spawn(driver);
+/// tenure::smol::runtime::spawn(tenure::smol::runtime::watched(driver));
 /// let _lock = locks.try_acquire("a").await?;
 /// # Ok::<(), tenure_client::Error>(()) }).unwrap();
 /// ```

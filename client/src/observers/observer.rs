@@ -417,7 +417,8 @@ pub enum Event<'a> {
         error: &'a Error,
     },
     /// A term of [`lead`](crate::Request::lead) or a run of `schedule` has failed, or an error has
-    /// ended their loop. A leader that leaves its term in a drain has not failed.
+    /// ended their loop. An error after a drain has ended the term is not reported, because
+    /// `check()?` is the way to leave that term.
     #[non_exhaustive]
     WorkFailed {
         /// The lock. It has no [context](ObservedLock::context).

@@ -2,6 +2,7 @@
 //! waits for that work, so the process lives on after `main` has returned.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 use std::thread;
 use std::time::Duration;
@@ -20,7 +21,8 @@ impl<M: Backend, R: Runtime> Shared<M, R> {
     pub(super) fn close_without_driver(self: &Arc<Self>) {
         let must_renew = self.change_and_send(|state, now| {
             // A thread would make a simulation depend on chance, and nothing watches one.
-            let may_renew = state.is_watched && self.runtime.allows_stand_in();
+            let may_renew =
+                self.is_watched.load(Ordering::SeqCst) && self.runtime.allows_stand_in();
             let must_renew = may_renew && state.check_is_open().is_ok() && state.has_kept_locks();
             match must_renew {
                 true => state.close_all_but_kept(now),

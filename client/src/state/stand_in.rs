@@ -1,9 +1,11 @@
 //! What the watchdog reads from a connection, and does on it in place of a late driver.
 
 use std::mem::replace;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use tenure_core::internal::has_open_steps;
 use tenure_core::time::Tick;
 
 use super::Shared;
@@ -16,6 +18,7 @@ use crate::os::runtime::Runtime;
 
 impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
     fn beat(&self, on_work: &Waker) -> Option<Beat> {
+        self.is_watched.store(true, Ordering::SeqCst);
         // The `dial` of a program can block under this mutex, and other clients need the watchdog.
         let Some(mut state) = self.try_lock() else {
             return Some(Beat::Unknown);
@@ -23,7 +26,6 @@ impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
         if state.driver_ended {
             return None;
         }
-        state.is_watched = true;
         if !state.has_work() {
             state.work_waker = Some(on_work.clone());
             return None;
@@ -39,7 +41,7 @@ impl<M: Backend, R: Runtime> Connection for Shared<M, R> {
         let beat = Beat::at(now, wake_time.min(state.backend.deadline(now)));
 
         // No deadline shows that a reply lies unread, or that a request was never sent.
-        let has_io = state.backend.awaits_socket() || state.batched_request_count > 0;
+        let has_io = has_open_steps(state.backend.leases()) || !state.queries.is_empty();
         if has_io && state.probed_at == Tick::MAX {
             state.probed_at = now;
             let driver = state.driver_waker.clone();

@@ -58,7 +58,7 @@ impl LockOptions {
         }
         if let Some(option) = self.dropped_option() {
             return Err(Error::invalid_input(format!(
-                "`options(..)` would drop the earlier `{option}`; set it in those options, or after them"
+                "`options(..)` would drop the earlier `{option}`; set the same in those options, or remove it"
             )));
         }
         if let Some(refusal) = self.remove_refused(verb) {

@@ -128,10 +128,16 @@ pub fn watch_for_wait(table: &mut LeaseTable, id: LeaseId) {
     new_waiters.extend(has_to_wait.then_some(id));
 }
 
-/// Returns whether a request was refused, or has followed another one of this client.
+/// Returns whether a lock was taken when it was requested.
 #[inline]
-pub fn has_competed(table: &LeaseTable, id: LeaseId) -> bool {
-    (table.slot(id)).is_some_and(|it| it.last_seen.is_some() || it.lease.attempt() > 1)
+pub fn has_waited(table: &LeaseTable, id: LeaseId) -> bool {
+    let last_seen = table.slot(id).and_then(|it| it.last_seen.as_ref());
+    last_seen.is_some_and(|it| it.has_waited)
+}
+
+/// Returns whether any lease is neither held nor pausing between its attempts.
+pub fn has_open_steps(table: &LeaseTable) -> bool {
+    table.len() > table.held_count as usize + table.waiters_in_backoff.len()
 }
 
 /// Reports the first refusal of a request, also for those that would have entered with it.

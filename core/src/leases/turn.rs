@@ -26,7 +26,7 @@ const MAX_POSTPONEMENTS: u8 = 16;
 /// A loop whose holds are shorter does no work, and never pauses.
 const MIN_WORK: Duration = Duration::from_millis(1);
 
-/// The last holder that has ended without a local waiter. Its turn passes to a request that comes
+/// A holder that has ended without a local waiter. Its turn passes to a request that comes
 /// before its release is confirmed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastHolder {
@@ -98,7 +98,8 @@ impl LeaseTable {
                 .is_some_and(|at| at + MIN_WORK <= now);
             if has_worked || slot.last_seen.is_some() {
                 let id = self.id(index);
-                self.last_holder = Some(LastHolder { id, has_worked });
+                let [a, b, c, _] = self.last_holders;
+                self.last_holders = [Some(LastHolder { id, has_worked }), a, b, c];
             }
         }
     }
@@ -106,11 +107,10 @@ impl LeaseTable {
     /// Starts a new request as if it had been queued behind the holder that is releasing its lock.
     /// Returns `false` if there is none.
     pub(super) fn follow_last_holder(&mut self, now: Tick, index: u32) -> bool {
-        let Some(last) = self.last_holder else {
-            return false;
-        };
         let key = &self.slots[index as usize].key;
-        let Some(holder) = self.slot(last.id).filter(|it| it.key == *key) else {
+        let with_key =
+            |last: &LastHolder| Some((*last, self.slot(last.id).filter(|it| it.key == *key)?));
+        let Some((last, holder)) = self.last_holders.iter().flatten().find_map(with_key) else {
             return false;
         };
         // Only the turn is inherited, because the request has not found the lock taken.

@@ -165,6 +165,7 @@ impl LeaseTable {
                     let turn = last_seen.turn.after_grant(now, trip, has_met_rival);
                     **last_seen = LastSeen {
                         turn,
+                        has_waited: has_met_rival || last_seen.taken_at.is_some(),
                         ..LastSeen::default()
                     };
                 }

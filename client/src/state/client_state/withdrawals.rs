@@ -4,7 +4,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_core::internal::has_competed;
+use tenure_core::internal::has_waited;
 use tenure_core::leases::LeaseId;
 use tenure_core::time::Tick;
 
@@ -25,7 +25,7 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
     /// free when it was requested stays with its caller for longer.
     #[inline]
     pub(super) fn note_grant(&mut self, now: Tick, id: LeaseId) {
-        if has_competed(self.backend.leases(), id) {
+        if has_waited(self.backend.leases(), id) {
             self.forget_received_grants();
             self.contested_grants.push_back((now + CONTESTED_LIMIT, id));
         }

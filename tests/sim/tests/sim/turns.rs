@@ -105,3 +105,24 @@ fn lone_loop_pauses_only_if_it_works_and_has_time() {
     assert_eq!(longest_request_of_a_loop(Duration::ZERO, long), 1);
     assert_eq!(longest_request_of_a_loop(WORK, short), 1);
 }
+
+#[test]
+fn rule_s28_loop_with_two_locks_lets_a_rival_in() {
+    simulate(0, async |world| {
+        let config = Config::from_url("redis://db").unwrap();
+        let (client, clock) = (world.client(), world.clone());
+        let locks = client.connect_config(&config).await.unwrap();
+        client.spawn(async move {
+            loop {
+                // A tuple drops its first guard first.
+                let _both = (locks.acquire("a").await, locks.acquire("b").await);
+                clock.sleep(WORK).await;
+            }
+        });
+        let rival = world.client().connect_config(&config).await.unwrap();
+        for _ in 0..20 {
+            world.sleep(10 * WORK).await;
+            drop(rival.lock("a").wait(Duration::from_secs(1)).await.unwrap());
+        }
+    });
+}

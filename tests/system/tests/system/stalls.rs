@@ -549,3 +549,19 @@ impl Observer for OnConnectFailed {
         }
     }
 }
+
+#[test]
+fn client_of_a_file_whose_runtime_is_idle_grants_a_free_lock_before_any_timeout() -> Outcome {
+    let directory = tempfile::tempdir()?;
+    let url = format!("sqlite:{}/db?reply_timeout=10m", directory.path().display());
+    let (config, idle, other) = (Config::from_url(&url)?, current_thread(), current_thread());
+    let locks = idle.block_on(async { tenure_tokio::open_with(&config, tenure_sqlite::open) })?;
+    idle.block_on(locks.ready())?;
+    let request = locks
+        .lock("a")
+        .lease(HOUR)
+        .reply_timeout(HOUR / 10)
+        .acquire();
+    other.block_on(async { tokio::time::timeout(LONG, request).await.map(drop) })?;
+    Ok(())
+}
