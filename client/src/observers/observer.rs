@@ -417,8 +417,7 @@ pub enum Event<'a> {
         error: &'a Error,
     },
     /// A term of [`lead`](crate::Request::lead) or a run of `schedule` has failed, or an error has
-    /// ended their loop. An error after a drain has ended the term is not reported, because
-    /// `check()?` is the way to leave that term.
+    /// ended their loop. A leader that leaves a drain with `check()?` has not failed.
     #[non_exhaustive]
     WorkFailed {
         /// The lock. It has no [context](ObservedLock::context).

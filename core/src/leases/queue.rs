@@ -135,6 +135,16 @@ pub fn has_waited(table: &LeaseTable, id: LeaseId) -> bool {
     last_seen.is_some_and(|it| it.has_waited)
 }
 
+/// Gives a new request the place in a fair queue that its caller has had since `requested_at`.
+pub fn backdate(table: &mut LeaseTable, id: LeaseId, requested_at: Tick) {
+    let slot = &mut table.slots[id.index()];
+    let earlier = slot.requested_at.saturating_since(requested_at);
+    slot.requested_at = slot.requested_at.min(requested_at);
+    slot.requested_at_ms = slot
+        .requested_at_ms
+        .saturating_sub(earlier.as_millis() as u64);
+}
+
 /// Returns whether any lease is neither held nor pausing between its attempts.
 pub fn has_open_steps(table: &LeaseTable) -> bool {
     table.len() > table.held_count as usize + table.waiters_in_backoff.len()

@@ -10,6 +10,7 @@ use core::time::Duration;
 use super::QueryId;
 use crate::fenced_write::MAX_WRITE_SIZE;
 
+/// So much is no burst, unless the link has shown that it is slower.
 const MIN_SIZE: usize = 2 * MAX_WRITE_SIZE;
 const MAX_SIZE: usize = 64 << 20;
 /// A read takes at least this much room, because its value can be longer than all before.
@@ -67,7 +68,7 @@ impl DataWindow {
         len: Option<usize>,
         timeout: impl FnOnce() -> Duration,
     ) -> Option<Room> {
-        if !self.is_in_burst && self.used + self.room_for(len) > MIN_SIZE {
+        if !self.is_in_burst && self.used + self.room_for(len) > self.size.min(MIN_SIZE) {
             self.begin_burst(timeout());
         }
         if self.waiting.is_empty()
@@ -90,6 +91,7 @@ impl DataWindow {
     /// Gives back the room of a step. `reply` has its round trip and its true length, if it got one.
     pub(super) fn leave(&mut self, room: Room, reply: Option<(Duration, usize)>) {
         self.used -= room.len;
+        let was_in_burst = self.is_in_burst;
         self.is_in_burst &= self.used > 0 || !self.waiting.is_empty();
         let Some((round_trip, len)) = reply else {
             return;
@@ -97,6 +99,9 @@ impl DataWindow {
         let len = len.max(MIN_VALUE_LEN);
         self.longest_value = self.longest_value.max(Some(len));
         self.shortest_round_trip = self.shortest_round_trip.min(round_trip);
+        if !was_in_burst {
+            return;
+        }
 
         // A renewal keeps half of its time to spare.
         let allowed = self.shortest_round_trip / 2 + self.timeout / 2;
@@ -114,7 +119,7 @@ impl DataWindow {
     fn begin_burst(&mut self, timeout: Duration) {
         self.is_in_burst = true;
         if core::mem::replace(&mut self.timeout, timeout) != timeout {
-            self.size = window_size(timeout.as_millis() * BYTES_PER_MS);
+            self.size = window_size(timeout.as_millis() * BYTES_PER_MS).max(MIN_SIZE);
         }
     }
 
@@ -133,7 +138,7 @@ impl DataWindow {
 }
 
 fn window_size(bytes: u128) -> usize {
-    bytes.clamp(MIN_SIZE as u128, MAX_SIZE as u128) as usize
+    bytes.min(MAX_SIZE as u128) as usize
 }
 
 #[cfg(test)]
@@ -143,7 +148,15 @@ mod tests {
     /// Sends 1,000 writes of this length over a link. Returns the whole time and the longest round trip, in
     /// milliseconds.
     fn burst(len: usize, bytes_per_ms: u64, latency_ms: u64) -> (u64, u64) {
-        let mut window = DataWindow::default();
+        burst_in(&mut DataWindow::default(), len, bytes_per_ms, latency_ms)
+    }
+
+    fn burst_in(
+        window: &mut DataWindow,
+        len: usize,
+        bytes_per_ms: u64,
+        latency_ms: u64,
+    ) -> (u64, u64) {
         let timeout = || Duration::from_millis(270);
         let enter = |number| window.enter(QueryId(number), Some(len), timeout);
         let mut sent = VecDeque::from_iter((0..1_000).filter_map(enter).map(|room| (0, room)));
@@ -180,6 +193,16 @@ mod tests {
     fn burst_of_small_writes_on_a_fast_link_takes_few_round_trips() {
         let (whole_ms, _) = burst(700, 125_000, 50);
         assert!(whole_ms < 160, "{whole_ms}");
+    }
+
+    #[test]
+    fn link_that_has_shown_to_be_slow_leaves_a_renewal_its_time() {
+        let window = &mut DataWindow::default();
+        let [_, (whole_ms, longest_ms)] = [(); 2].map(|()| burst_in(window, 700, 100, 10));
+        assert!(
+            whole_ms < 7_500 && longest_ms < 220,
+            "{whole_ms} {longest_ms}"
+        );
     }
 
     #[test]

@@ -43,7 +43,12 @@ impl Tables {
 
     /// Returns whether a fenced write or a read has to wait before it is sent to this server.
     pub(super) fn defers(&mut self, id: QueryId, server: u32) -> bool {
-        let timeout = || (self.config.reply_timeout).min(self.leases.shortest_reply_timeout());
+        // The writes of a lock go on after its release.
+        let timeout = || {
+            self.leases
+                .reply_timeouts()
+                .fold(self.config.reply_timeout, Duration::min)
+        };
         self.queries.waits_for_room(id, server, timeout)
     }
 

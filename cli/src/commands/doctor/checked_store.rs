@@ -106,6 +106,11 @@ impl ConnectionObserver {
 }
 
 impl Observer for ConnectionObserver {
+    /// The checks report the risks.
+    fn logs(&self) -> bool {
+        true
+    }
+
     fn event(&self, event: &Event<'_>) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         match event {

@@ -397,14 +397,27 @@ fn stuck_process_keeps_its_place_and_a_free_lock_but_gives_up_a_grant_after_a_wa
 
     // The usual withdrawal would take 40 minutes.
     holder.release()?;
-    healthy
-        .request("queue")
-        .fair()
-        .wait(LONG)
-        .acquire()?
-        .release()?;
+    let rival = healthy.request("queue").fair().wait(LONG).acquire()?;
     assert!(server.client()?.exists(&key_of("free"))?);
-    assert!(runtime.block_on(waiter)?.is_held());
+
+    // When it runs again, it goes before those who have come meanwhile.
+    let waiters = || healthy.inspect("queue").unwrap().unwrap().waiters.len();
+    let other = tenure_blocking::connect(&server.url())?;
+    let (served, order) = channel();
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            other
+                .request("queue")
+                .fair()
+                .acquire()
+                .map(|_lock| served.send("later"))
+        });
+        wait_until("the later one waits", || waiters() == 1);
+        scope.spawn(|| runtime.block_on(async { waiter.await.map(|_lock| served.send("first")) }));
+        wait_until("both wait", || waiters() == 2);
+        rival.release().unwrap();
+    });
+    assert_eq!(Vec::from_iter(order.try_iter()), ["first", "later"]);
     Ok(())
 }
 
@@ -553,7 +566,7 @@ impl Observer for OnConnectFailed {
 #[test]
 fn client_of_a_file_whose_runtime_is_idle_grants_a_free_lock_before_any_timeout() -> Outcome {
     let directory = tempfile::tempdir()?;
-    let url = format!("sqlite:{}/db?reply_timeout=10m", directory.path().display());
+    let url = format!("sqlite:{}/db?reply_timeout=5m", directory.path().display());
     let (config, idle, other) = (Config::from_url(&url)?, current_thread(), current_thread());
     let locks = idle.block_on(async { tenure_tokio::open_with(&config, tenure_sqlite::open) })?;
     idle.block_on(locks.ready())?;
