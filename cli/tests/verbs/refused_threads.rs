@@ -173,3 +173,48 @@ fn status_is_71_if_the_system_refuses_the_sockets_that_a_client_waits_on() {
     }));
     assert!(statuses.contains(&71));
 }
+
+/// Nobody listens at the address of the cluster, which gives 69 once all threads exist.
+#[cfg(feature = "kubernetes")]
+#[test]
+fn status_is_71_if_the_system_refuses_a_thread_for_kubernetes() {
+    let (folder, address) = (Folder::new().unwrap(), tenure_support::free_address());
+    let write = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
+    write("token", "secret");
+    let authority = tenure_support::Authority::new().unwrap();
+    write("ca.pem", authority.pem());
+    let plugin = r#"exec: {apiVersion: v1, command: echo, args: ['{"status": {"token": "a"}}']}"#;
+    for login in ["tokenFile: token", plugin] {
+        let text = format!(
+            "current-context: a\ncontexts: [{{name: a, context: {{cluster: a, user: a}}}}]\n\
+            clusters: [{{name: a, cluster: {{server: 'https://{address}', certificate-authority: ca.pem}}}}]\n\
+            users: [{{name: a, user: {{{login}}}}}]"
+        );
+        write("config", &text);
+        let url = format!(
+            "kubernetes://a?kubeconfig={}/config&{PATIENT}",
+            folder.path().display()
+        );
+        check_until(69, &url, "status a");
+    }
+}
+
+#[cfg(feature = "kubernetes")]
+#[test]
+fn kubeconfig_that_never_arrives_is_named() {
+    let folder = Folder::new().unwrap();
+    let pipe = folder.path().join("pipe");
+    assert!(
+        clean_command("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let url = format!(
+        "kubernetes://a?kubeconfig={}&connect_timeout=2s",
+        pipe.display()
+    );
+    let (status, _, err) = run_with_threads(30, &url, "run a true");
+    tenure_support::assert_in_time!(status == 69 && err.contains("/pipe"), "{status}: {err}");
+}

@@ -327,7 +327,7 @@ fn read_root_certificates(
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = read_tls_file(file)?;
+    let text = read_tls_file(file).map_err(|it| it.to_string())?;
     let file = shown_path(file);
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
@@ -337,7 +337,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 }
 
 fn read_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let text = read_tls_file(file)?;
+    let text = read_tls_file(file).map_err(|it| it.to_string())?;
     let file = shown_path(file);
     let key = PrivateKeyDer::from_pem_slice(&text);
     key.map_err(|_| format!("{file} contains no unencrypted private key in PEM format"))

@@ -75,14 +75,12 @@ pub fn decode_text(bytes: &[u8]) -> String {
 /// Reads certificates or a key. DER is not text, and stays as it is.
 ///
 /// # Errors
-/// Returns a message with the path and the cause.
+/// The message has the path and the cause.
 #[cfg(feature = "_tls")]
-pub fn read_tls_file(file: &Path) -> Result<Vec<u8>, String> {
-    let unreadable = |error| {
-        format!(
-            "{} cannot be read: {error}",
-            crate::os::printable::shown_path(file)
-        )
+pub fn read_tls_file(file: &Path) -> io::Result<Vec<u8>> {
+    let unreadable = |error: io::Error| {
+        let path = crate::os::printable::shown_path(file);
+        io::Error::new(error.kind(), format!("{path} cannot be read: {error}"))
     };
     let bytes = InputLimits::FILE.read_file(file).map_err(unreadable)?;
     // Each of several joined files can have a byte order mark.

@@ -49,12 +49,21 @@ pub(crate) fn not_kubernetes() -> StoreError {
 
 /// Explains why no request could be made with these settings.
 pub(crate) fn of_settings(error: &(dyn Error + 'static), plugin: Option<&str>) -> StoreError {
+    if let Some(refusal) = of_refused_thread(error) {
+        return refusal;
+    }
     let cause = causes(error).find_map(without_secrets);
     let cause = cause.unwrap_or_else(|| error.to_string());
     match plugin {
         Some(plugin) => of_plugin(plugin, &cause),
         None => StoreError::advised(StoreFault::WrongSettings, "check the kubeconfig", cause),
     }
+}
+
+pub(crate) fn of_refused_thread(error: &(dyn Error + 'static)) -> Option<StoreError> {
+    let is_refused = |it: &io::Error| it.kind() == io::ErrorKind::WouldBlock;
+    let is_refused = causes(error).any(|it| it.downcast_ref().is_some_and(is_refused));
+    is_refused.then(|| StoreError::no_thread(error))
 }
 
 pub(crate) fn of_plugin(name: &str, cause: &str) -> StoreError {

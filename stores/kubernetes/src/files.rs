@@ -1,6 +1,7 @@
 //! Reads a kubeconfig and the files that it names. `kube` would read them without a limit, and panics
 //! on some that Windows has saved.
 
+use std::io;
 use std::path::{MAIN_SEPARATOR, Path};
 
 use data_encoding::BASE64;
@@ -10,6 +11,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use secrecy::ExposeSecret;
 use tenure_client::internal::{InputLimits, decode_text, read_tls_file, shown_path};
+use tower::BoxError;
 
 /// Paths in the file count from its folder, as in kubectl.
 pub(crate) fn read_kubeconfig(path: impl AsRef<Path>) -> Result<Kubeconfig, KubeconfigError> {
@@ -47,7 +49,7 @@ pub(crate) fn read_kubeconfig(path: impl AsRef<Path>) -> Result<Kubeconfig, Kube
 pub(crate) fn read_authorities(
     config: &mut Kubeconfig,
     context: Option<&str>,
-) -> Result<(), String> {
+) -> Result<(), BoxError> {
     let name = context.or(config.current_context.as_deref());
     let context = config.contexts.iter().find(|it| Some(&*it.name) == name);
     let name = context.and_then(|it| Some(&it.context.as_ref()?.cluster));
@@ -63,7 +65,8 @@ pub(crate) fn read_authorities(
             return Err(format!(
                 "{} contains no certificate in PEM format",
                 shown_path(path.as_ref())
-            ));
+            )
+            .into());
         }
         cluster.certificate_authority_data = Some(BASE64.encode(&pem));
     }
@@ -71,7 +74,7 @@ pub(crate) fn read_authorities(
 }
 
 /// Reads the client certificate, its key and the token.
-pub(crate) fn read_login(login: &mut AuthInfo) -> Result<(), String> {
+pub(crate) fn read_login(login: &mut AuthInfo) -> Result<(), BoxError> {
     let read = |path: &String| read_tls_file(path.as_ref()).map(|pem| BASE64.encode(&pem));
     if let (None, Some(path)) = (&login.client_certificate_data, &login.client_certificate) {
         login.client_certificate_data = Some(read(path)?);
@@ -92,7 +95,8 @@ pub(crate) fn read_login(login: &mut AuthInfo) -> Result<(), String> {
                 login.token = Some(text.into());
             }
             Err(error) if login.token.is_none() => {
-                return Err(format!("{} cannot be read: {error}", shown_path(path)));
+                let text = format!("{} cannot be read: {error}", shown_path(path));
+                return Err(io::Error::new(error.kind(), text).into());
             }
             _ => {}
         }

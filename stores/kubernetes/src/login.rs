@@ -32,7 +32,8 @@ struct State {
     /// When the last fetch has ended, and its result.
     last: Option<(Instant, Result<Arc<Transport>, StoreError>)>,
     is_fetching: bool,
-    running_plugin: Option<String>,
+    /// What the fetch waits for, as the error of a call that times out meanwhile.
+    slow_step: Option<StoreError>,
 }
 
 impl Login {
@@ -86,12 +87,9 @@ impl Login {
         last.expect("a fetch has ended").1
     }
 
-    /// Returns the error for a call that has timed out, if a plugin is still running.
-    pub(crate) fn slow_plugin(&self) -> Option<StoreError> {
-        let name = self.state.borrow().running_plugin.clone()?;
-        let advice = format!("check the login plugin {name}, or raise connect_timeout");
-        let text = "it is still running";
-        Some(StoreError::advised(StoreFault::Io, advice, text))
+    /// Returns the error for a call that has timed out, if a file or a plugin is to blame.
+    pub(crate) fn slow_step(&self) -> Option<StoreError> {
+        self.state.borrow().slow_step.clone()
     }
 
     /// Replaces the login of the kubeconfig. The server would prefer a certificate to the token.
@@ -115,13 +113,18 @@ impl Login {
     async fn fetch(self: Arc<Login>) {
         let earlier = self.state.borrow().newest.clone();
         let result = async {
+            let begin = |step| self.state.send_modify(|state| state.slow_step = step);
+            begin(Some(kubeconfig::slow_file(&self.url)));
             let config = kubeconfig::load(&self.url, earlier.as_ref().map(|it| &it.config)).await?;
+            begin(None);
             if self.logins.has_provider() {
                 return self.with_provided_token(config).await.map(Arc::new);
             }
-            let name = config.auth_info.exec.as_ref().map(plugin::name);
-            self.state
-                .send_modify(|state| state.running_plugin = name.map(str::to_owned));
+            begin(config.auth_info.exec.as_ref().map(|it| {
+                let name = plugin::name(it);
+                let advice = format!("check the login plugin {name}, or raise connect_timeout");
+                StoreError::advised(StoreFault::Io, advice, "it is still running")
+            }));
             Transport::new(config).await.map(Arc::new)
         };
         let result = result.await;

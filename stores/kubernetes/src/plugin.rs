@@ -12,10 +12,9 @@ use kube_client::config::{AuthInfo, ExecConfig};
 use serde_json::{Value, json};
 use tenure_client::engine::StoreError;
 use tenure_client::internal::{InputLimits, decode_text};
-use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use crate::error;
+use crate::{error, threads};
 
 /// Past these, a plugin is killed, so that it can run again.
 const LIMITS: InputLimits = InputLimits {
@@ -31,7 +30,9 @@ pub(crate) async fn resolve(login: &mut AuthInfo) -> Result<Option<Timestamp>, S
         return Ok(None);
     };
     let fail = |cause: &str| error::of_plugin(name(&plugin), cause);
-    let output = run(&plugin).await.map_err(|it| fail(&it.to_string()))?;
+    let output = run(&plugin)
+        .await
+        .map_err(|it| error::of_settings(&it, Some(name(&plugin))))?;
     let said = decode_text(&output.stderr);
     if !output.status.success() {
         let status = output.status;
@@ -84,7 +85,7 @@ async fn run(plugin: &ExecConfig) -> io::Result<Output> {
         .stderr(Stdio::piped())
         .spawn()?;
     let stdout = child.stdout.take().expect("the output is piped");
-    let stdout = spawn_blocking(|| LIMITS.read(|| Ok(stdout)));
+    let stdout = threads::spawn(|| LIMITS.read(|| Ok(stdout)));
     let stderr = read_start(child.stderr.take().expect("the output is piped"));
     let output = async {
         let stdout = stdout.await??;
@@ -105,15 +106,16 @@ async fn run(plugin: &ExecConfig) -> io::Result<Output> {
     let output = timeout(LIMITS.time, output).await;
     let output = output.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     output.inspect_err(|_| {
-        drop(spawn_blocking(move || {
-            child.kill().and_then(|()| child.wait())
-        }))
+        let _ = child.kill();
+        drop(threads::spawn(move || child.wait()));
     })
 }
 
 /// Drops the rest, so that a talkative plugin still works.
-fn read_start(mut pipe: impl Read + Send + 'static) -> JoinHandle<io::Result<Vec<u8>>> {
-    spawn_blocking(move || {
+fn read_start(
+    mut pipe: impl Read + Send + 'static,
+) -> impl Future<Output = io::Result<io::Result<Vec<u8>>>> {
+    threads::spawn(move || {
         let mut bytes = Vec::new();
         (&mut pipe)
             .take(MAX_MESSAGE_BYTES)

@@ -217,9 +217,7 @@ impl Server for Kubernetes {
     }
 
     fn explain_timeout(&self) -> Option<StoreError> {
-        self.login
-            .slow_plugin()
-            .or_else(|| self.login.slow_look_up())
+        self.login.slow_step().or_else(|| self.login.slow_look_up())
     }
 
     fn reset(&mut self) {

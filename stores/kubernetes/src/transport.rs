@@ -77,14 +77,13 @@ impl Transport {
     }
 }
 
-/// Runs work that can block, so that a timeout still ends the call.
 async fn blocking<T: Send + 'static>(
     config: &Config,
     work: impl FnOnce() -> Result<T, BoxError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = crate::threads::spawn(work).await;
     let plugin = config.auth_info.exec.as_ref().map(plugin::name);
-    let result = result.unwrap_or_else(|panic| Err(panic.into()));
+    let result = result.unwrap_or_else(|error| Err(error.into()));
     result.map_err(|error| error::of_settings(&*error, plugin))
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn reload(server: &Opts, url: &DatabaseUrl) -> Result<SslOpts, StoreE
 fn with_files(mut settings: SslOpts, url: &DatabaseUrl) -> Result<SslOpts, String> {
     let read = |name| {
         url.setting(name)
-            .map(|file| read_tls_file(file.as_ref()))
+            .map(|file| read_tls_file(file.as_ref()).map_err(|it| it.to_string()))
             .transpose()
     };
     if let Some(authorities) = read("ca")? {
