@@ -65,6 +65,11 @@ impl Recorder {
         })
     }
 
+    #[cfg(feature = "calendar")]
+    pub(crate) fn note_first_sight(&self, now_ms: u64) -> Writing {
+        self.write(move |runs| runs.note_first_sight(now_ms))
+    }
+
     pub(crate) fn note_start_of_work(&self, now_ms: u64) {
         let _ = self.work_began_ms.set(now_ms);
     }

@@ -57,8 +57,10 @@ impl JobRun {
 pub struct Attempts {
     /// How many there are.
     pub count: u32,
-    /// Whether the store has no trace of the job, in any period.
+    /// Whether the store has no trace of a run, in any period.
     pub is_new: bool,
+    /// When a loop first found the job new, and began to wait for its time.
+    pub first_seen_at: Option<SystemTime>,
 }
 
 /// A run as it is stored.
@@ -129,6 +131,7 @@ pub(super) struct Runs {
     success: Option<Entry>,
     failure: Option<Entry>,
     open: Option<Entry>,
+    first_seen_at: Option<SystemTime>,
 }
 
 impl Runs {
@@ -141,6 +144,7 @@ impl Runs {
                 ("d", entry) => runs.success = Some(Entry::parse(entry)?),
                 ("f", entry) => runs.failure = Some(Entry::parse(entry)?),
                 ("s", entry) => runs.open = Some(Entry::parse(entry)?),
+                ("n", ms) => runs.first_seen_at = ms.parse().ok().and_then(time),
                 _ => {}
             }
         }
@@ -168,7 +172,16 @@ impl Runs {
             let status = run.exit_status.map_or_default(|it| it.to_string());
             let _ = writeln!(text, "{state}:{id}:{number}:{times}:{status}:{}", run.label);
         }
+        if self.first_seen_at.is_some() && self.entries().next().is_none() {
+            let _ = writeln!(text, "n:{}", unix_ms(self.first_seen_at));
+        }
         text.into_bytes().into()
+    }
+
+    /// This also replaces a time in the future, which would keep the job new.
+    #[cfg(feature = "calendar")]
+    pub(super) fn note_first_sight(&mut self, now_ms: u64) {
+        self.first_seen_at = self.first_seen_at.into_iter().chain(time(now_ms)).min();
     }
 
     /// Returns the run that has begun, and whose end is not known.
@@ -231,6 +244,7 @@ impl Runs {
         Attempts {
             count: entries.map(|entry| entry.number).max().unwrap_or(0),
             is_new: self.entries().next().is_none(),
+            first_seen_at: self.first_seen_at,
         }
     }
 

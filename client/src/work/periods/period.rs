@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::SystemTime;
 
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use super::cron;
 use super::rule::{DAY, HOUR, Rule};
@@ -108,7 +108,8 @@ impl Period {
     pub fn in_time_zone(mut self, name: &str) -> Result<Period, Error> {
         self.zone = match name {
             "local" => TimeZone::try_system(),
-            _ => TimeZone::get(name),
+            // A system can have only some zones, such as none of the older names.
+            _ => TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name)),
         }
         .map_err(|_| {
             let name = name.escape_debug();

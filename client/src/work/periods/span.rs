@@ -3,6 +3,7 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 use jiff::Timestamp;
 
@@ -14,6 +15,8 @@ use crate::types::outcome::PeriodMismatch;
 /// How early a scheduled start may be. It is less than a minute, so that a retry that cron starts
 /// in the last minute of a period stays in it.
 const MAX_EARLY_START: i64 = 30;
+/// Zones differ by at least a quarter of an hour.
+const MAX_START_DELAY: Duration = Duration::from_mins(5);
 /// A record that is further in the future causes a warning.
 const MAX_CLOCK_LEAD: i64 = 5 * 60;
 /// How much a change of the clocks can shorten the time for which a record is kept.
@@ -112,6 +115,14 @@ impl Span {
         rule.beginning_at(run.period_start, zone)
             .is_none_or(|own| run.kept_until - run.at > keep(&own) + MAX_SHORTENING)
     }
+}
+
+/// Returns whether the period has a cron expression, and cron could have started a job for it now.
+pub fn is_near_cron_time(period: &Period, now: SystemTime) -> bool {
+    let margin = Duration::from_secs(MAX_EARLY_START as u64);
+    let began_at = period.around(now + margin).map(|it| it.start);
+    matches!(period.rule, Rule::Cron(_) | Rule::EveryHour(_))
+        && began_at.is_ok_and(|at| now < at + MAX_START_DELAY)
 }
 
 /// A record outlives its period, for hosts whose clocks are behind.

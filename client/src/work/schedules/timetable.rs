@@ -165,7 +165,7 @@ impl Timetable {
         if !self.period.contains(&now.wall) {
             return Err(NotDue::PeriodOver);
         }
-        if attempts.is_new && self.is_period_before_loop() {
+        if attempts.is_new && self.is_period_before_loop(attempts.first_seen_at) {
             self.finish_period();
             return Err(NotDue::New);
         }
@@ -237,13 +237,14 @@ impl Timetable {
 
     /// A cron expression names times, and nobody expects a run for one before the deployment. A
     /// length names none, and `start_within` is the user's own rule.
-    fn is_period_before_loop(&self) -> bool {
+    fn is_period_before_loop(&self, first_seen_at: Option<SystemTime>) -> bool {
         let is_cron = matches!(
             self.schedule.period.rule,
             Rule::Cron(_) | Rule::EveryHour(_)
         );
         let is_before = |began_at| self.period.start + MAX_DELAY_OF_NEW_JOB < began_at;
-        is_cron && self.schedule.start_within.is_none() && self.began_at.is_some_and(is_before)
+        let began_at = self.began_at.into_iter().chain(first_seen_at).min();
+        is_cron && self.schedule.start_within.is_none() && began_at.is_some_and(is_before)
     }
 
     fn start_within(&self) -> Duration {

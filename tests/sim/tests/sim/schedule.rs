@@ -411,6 +411,22 @@ fn new_job_with_a_cron_expression_waits_for_its_first_time_but_a_known_one_makes
 }
 
 #[test]
+fn new_job_makes_up_for_a_time_that_it_has_missed_since_it_was_first_seen() {
+    let cron = Schedule::new(Period::cron("0 * * * *").unwrap());
+    let mut service = Service::new(cron, |_| (10, true));
+    for (start, end) in [(600, 700), (800, 900)] {
+        service.run_until(start);
+        let (replica, _) = service.replica(0);
+        service.run_until(end);
+        replica.kill();
+    }
+    service.run_until(HOUR + 180);
+    service.replica(0);
+    service.run_until(2 * HOUR - 1);
+    service.assert_starts(1, &[(HOUR + 180, 1, 1)]);
+}
+
+#[test]
 fn start_within_skips_a_late_first_run_but_not_a_late_retry() {
     let mut service = Service::new(hourly().start_within(secs(60)), |_| (10, true));
     service.run_until(61);
