@@ -54,6 +54,9 @@ pub(crate) struct Args {
     /// The value of `--store`, whichever subcommand has it.
     #[arg(skip)]
     pub(crate) store: Option<String>,
+    /// The names of locks, of any subcommand.
+    #[arg(skip)]
+    pub(crate) names: Vec<String>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -147,6 +150,9 @@ impl Args {
         let mut args = args.map_err(|error| error.format(&mut definition))?;
         let options = matches.subcommand().map(|(_, options)| options);
         args.store = options.and_then(|it| it.try_get_one("store").ok()?.cloned());
+        let values = |id| options?.try_get_raw(id).ok()?;
+        let names = ["name", "also"].into_iter().filter_map(values).flatten();
+        args.names = names.map(|it| it.to_string_lossy().into()).collect();
         let run = match &mut args.subcommand {
             Subcommand::Run(run) | Subcommand::Lead(run) => run,
             Subcommand::Schedule(schedule) => &mut schedule.run,

@@ -1,6 +1,7 @@
 //! Defines the exit statuses of `tenure`, and ends the process.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use rustix::process::{Resource, Rlimit, Signal, getpid, kill_current_process_group, setrlimit};
@@ -50,6 +51,14 @@ pub(crate) fn set_login_source(source: String) {
 
 pub(crate) fn login_source() -> Option<&'static str> {
     LOGIN_SOURCE.get().map(String::as_str)
+}
+
+static INTERRUPTS_CALLER: AtomicBool = AtomicBool::new(false);
+
+/// Passes on a Ctrl-C that the command has handled. Not sooner, because a caller such as Python
+/// answers with KILL, which would cut the command's clean-up short and leave the lock taken.
+pub(crate) fn interrupt_caller_at_exit() {
+    INTERRUPTS_CALLER.store(true, Ordering::SeqCst);
 }
 
 /// How the `tenure` process ends.
@@ -103,6 +112,8 @@ impl ProcessExit {
             // INT both reaches the shell and kills `tenure`. So send the signal to the process
             // group, which contains both the shell and `tenure`.
             let _ = kill_current_process_group(signal);
+        } else if INTERRUPTS_CALLER.load(Ordering::SeqCst) {
+            let _ = kill_current_process_group(Signal::INT);
         }
         if let Some(signal) = self.signal() {
             terminate_with_signal(signal);

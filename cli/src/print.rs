@@ -11,7 +11,7 @@ use signal_hook::consts::SIGPIPE;
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::exit::{CANNOT_WRITE, ExitError, ProcessExit};
-use crate::secret_arguments::hide_passwords;
+use crate::secret_arguments::{hide_passwords, hide_secret_names};
 use crate::text::{cut_to_width, pad_to_width};
 
 /// A column shrinks no further than this, which is the width of a fence.
@@ -66,7 +66,7 @@ pub(crate) struct TextTable {
 /// # Errors
 /// Fails if the text cannot be written.
 pub(crate) fn print(text: &str) -> Result<(), ExitError> {
-    let mut out = io::stdout().lock();
+    let (mut out, text) = (io::stdout().lock(), hide_secret_names(text));
     let write_result = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     match write_result {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => {

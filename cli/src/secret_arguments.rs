@@ -4,6 +4,7 @@ use std::env;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use tenure::Config;
 use tenure_client::internal::login_of_url;
@@ -16,6 +17,13 @@ pub(crate) const VARIABLE: &str = "TENURE_PRIVATE_STORE";
 const HIDDEN: &str = "***";
 /// The ends of the names of parameters with a secret.
 const SECRET_KEYS: [&str; 6] = ["password", "pwd", "psw", "auth", "token", "secret"];
+
+/// The names of locks on the command line.
+static NAMES: OnceLock<Vec<String>> = OnceLock::new();
+
+pub(crate) fn set_names(names: Vec<String>) {
+    let _ = NAMES.set(names);
+}
 
 /// If the value of `--store` has a password, starts this program again with the value in a
 /// variable. Returns if there is none, or if the system refuses that.
@@ -59,12 +67,42 @@ pub(crate) fn hide_passwords(message: &str) -> String {
         let word = argument.to_string_lossy();
         let option = word.split_once('=').filter(|_| word.starts_with("--"));
         let value = option.map_or(&*word, |(_, value)| value);
-        if has_password(value) {
+        let is_name = NAMES
+            .get()
+            .is_some_and(|all| all.iter().any(|it| it == value));
+        if has_password(value) && (!is_name || is_secret_name(value)) {
             let escaped = escape_unprintable(argument.as_encoded_bytes());
             message = message.replace(value, HIDDEN).replace(&escaped, HIDDEN);
         }
     }
     message
+}
+
+/// Replaces a URL with a password that stands in the place of a name, also in JSON.
+pub(crate) fn hide_secret_names(output: &str) -> String {
+    let mut output = output.to_owned();
+    for name in NAMES
+        .get()
+        .into_iter()
+        .flatten()
+        .filter(|it| is_secret_name(it))
+    {
+        let quoted = serde_json::Value::from(&**name).to_string();
+        output = output.replace(&quoted[1..quoted.len() - 1], HIDDEN);
+        output = output.replace(&escape_unprintable(name.as_bytes()), HIDDEN);
+    }
+    output
+}
+
+/// A name needs more evidence than other words, because `ssh://git@host` and `refresh-token=web1`
+/// are good names.
+fn is_secret_name(name: &str) -> bool {
+    let login = name.rsplit_once('@').and_then(|it| it.0.split_once("://"));
+    let has_key = ["password=", "pwd="]
+        .iter()
+        .any(|it| name.to_ascii_lowercase().contains(it));
+    has_password(name)
+        && (has_key || login.is_some_and(|it| it.1.contains(':')) || Config::from_url(name).is_ok())
 }
 
 /// Judges by the looks, because a URL with a mistake has a password too.

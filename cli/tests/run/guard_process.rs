@@ -149,7 +149,7 @@ on_redis_and_sqlite! {
             markers.path_string("go"),
             markers.path_string("done")
         );
-        let mut run = Tenure::run(store, &["a", "sh", "-c", &script]).start();
+        let mut run = Tenure::run(store, &["a", "--wait-for-work=0", "sh", "-c", &script]).start();
         assert_eq!(run.wait().code(), Some(0));
         assert_eq!(store.remaining_lease("a"), None);
         markers.write("go", "");

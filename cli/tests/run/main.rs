@@ -2,6 +2,7 @@
 
 mod advice;
 mod container;
+mod ctrl_c;
 mod deadline;
 mod descendants;
 mod events;

@@ -119,3 +119,48 @@ fn wrong_period_is_refused_with_its_cause() {
         assert!(status == 64 && err.contains(cause), "{err}");
     }
 }
+
+#[test]
+fn start_that_fits_only_the_zone_of_cron_gets_a_warning() {
+    let store = crate::harness::SqliteFile::new();
+    let minutes = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() / 60;
+    let period = format!("{} {} * * *", minutes % 60, minutes / 60 % 24);
+    for (host, cron, options, warns) in [
+        ("Asia/Tokyo", "UTC", "--quiet", true),
+        ("Asia/Tokyo", "UTC", "--time-zone=UTC", false),
+        // Debian's cron ignores the variable.
+        ("UTC", "Asia/Tokyo", "--quiet", false),
+        ("Asia/Tokyo", "Asia/Dubai", "--quiet", false),
+    ] {
+        let tenure = Tenure::run(&store, &["a", "--once-per", &period, options, "false"]);
+        let (_, _, err) = crate::once::parts(tenure.env("TZ", host).env("CRON_TZ", cron).output());
+        assert_eq!(
+            err.contains("--time-zone UTC"),
+            warns,
+            "{host}, {cron}: {err}"
+        );
+    }
+}
+
+#[test]
+fn dry_run_prints_five_times_in_a_zone_that_the_system_lacks_and_touches_no_store() {
+    let files = crate::harness::MarkerFiles::new();
+    std::fs::copy("/usr/share/zoneinfo/UTC", files.path("UTC")).unwrap();
+    let store = format!("--store=sqlite:{}", files.path_string("locks.db"));
+    let options = [
+        "--once-per=30 2 1 1 *",
+        "--time-zone=Asia/Calcutta",
+        "--dry-run",
+    ];
+    let tenure =
+        Tenure::without_store(&[&["schedule", "a", &store], &options[..], &["false"]].concat());
+    let (status, out, err) = crate::once::parts(tenure.env("TZDIR", files.path("")).output());
+    let year = |line: &str| {
+        line.strip_suffix("-01-01T02:30:00+05:30 (Asia/Calcutta)")?
+            .parse()
+            .ok()
+    };
+    let years: Vec<u32> = out.lines().filter_map(year).collect();
+    assert_eq!((status, years.len()), (0, 5), "{out}{err}");
+    assert!(years.array_windows().all(|[a, b]| a + 1 == *b) && !files.has("locks.db"));
+}

@@ -7,13 +7,18 @@ use rustix::process::Signal;
 use tenure_support::assert_in_time;
 
 use crate::harness::{MarkerFiles, Run, SqliteFile, Store as _, TIMEOUT, Tenure, eventually};
-use Kind::{Daemon, Foreground, InGroup, Work};
+use Kind::{Daemon, Foreground, InGroup, Logged, LoggedApart, Work};
 
 /// What happens to the process.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
     /// The lock waits for it after a normal end or a failure. TERM and a loss stop it.
     Work,
+    /// The lock waits for it too, but nothing stops it during that wait. It can be a worker or a
+    /// service.
+    Logged,
+    /// The same in another group, so that it survives every stop once its parent has ended.
+    LoggedApart,
     /// The script itself waits for it. TERM and a loss stop it.
     Foreground,
     /// It survives a normal end and a failure, without a wait. TERM and a loss stop it.
@@ -22,7 +27,7 @@ enum Kind {
     Daemon,
 }
 
-const SCRIPTS: [(&str, Kind); 35] = [
+const SCRIPTS: [(&str, Kind); 56] = [
     ("sh work &", Work),
     ("sh work >log &", Work),
     ("sh work 2>/dev/null &", Work),
@@ -42,10 +47,31 @@ const SCRIPTS: [(&str, Kind); 35] = [
     ("sh work", Foreground),
     ("timeout 1h sh work >log 2>&1", Foreground),
     ("setsid -w sh work", Foreground),
-    ("sh work >log 2>&1 &", InGroup),
-    ("sh work >/dev/null 2>&1 &", InGroup),
-    ("svc() { sh work; }; svc >log 2>&1 &", InGroup),
-    ("sh -c 'exec >log 2>&1; sh work; echo done' &", InGroup),
+    ("sh work >log 2>&1 &", Logged),
+    ("sh work >/dev/null 2>&1 &", Logged),
+    ("sh work >>log 2>>errors </dev/null &", Logged),
+    ("svc() { sh work; }; svc >log 2>&1 &", Logged),
+    ("sh -c 'exec >log 2>&1; sh work; echo done' &", Logged),
+    ("exec >>log 2>&1; sh work &", Logged),
+    ("sh -c 'sh work &' >>log 2>&1", Logged),
+    ("(sh work >log 2>&1; echo done) &", Logged),
+    ("cd . && sh work >log 2>&1 &", Logged),
+    ("(sh work >log 2>&1 &)", Logged),
+    ("for i in 1; do sh work; done >log 2>&1 &", Logged),
+    ("{ sh work | cat; } >log 2>&1 &", Logged),
+    ("echo a | xargs -P 2 sh work >log 2>&1 &", Logged),
+    ("nice sh work >log 2>&1 &", Logged),
+    ("sh work >&- 2>&- &", Logged),
+    ("timeout 1h sh work >log 2>&1 &", Logged),
+    ("timeout 1h sh -c 'sh work >log 2>&1 &'", LoggedApart),
+    ("bash -c 'set -m; sh work >log 2>&1 &'", LoggedApart),
+    ("nohup sh work >/dev/null 2>&1 </dev/null &", InGroup),
+    ("nohup sh -c 'sh work; echo done' >log 2>&1 &", InGroup),
+    ("(nohup sh work >log 2>&1 &)", InGroup),
+    ("nohup nice sh work >log 2>&1 &", InGroup),
+    ("(trap '' HUP; exec sh work) >log 2>&1 &", InGroup),
+    ("setsid sh work >>log 2>&1 &", Daemon),
+    ("cd . && setsid sh work >log 2>&1 &", Daemon),
     ("nohup sh work &", InGroup),
     ("nohup sh work >log 2>&1 &", InGroup),
     ("cd . && nohup sh work >log 2>&1 &", InGroup),
@@ -63,7 +89,7 @@ const SCRIPTS: [(&str, Kind); 35] = [
 /// Runs until its file is gone, and shows on request that it still works.
 const PROCESS: &str =
     "echo $$ >>pids; while [ -e work ]; do [ -e ping ] && : >pong; sleep 0.1; done; : >finished";
-pub(crate) const WAITING: &str = "the command has ended; waiting up to";
+pub(crate) const WAITING: &str = "the command has ended; waiting";
 
 struct Job {
     run: Run,
@@ -80,7 +106,8 @@ impl Job {
         let script =
             format!("cd {folder}; {line}\nuntil [ -s pids ]; do sleep 0.02; done; : >ready\n{end}");
         let mut arguments = Vec::from_iter(options.split(' '));
-        arguments.extend(["a", "--verbose", "--grace=1s", "--", shell, "-c", &script]);
+        arguments.extend((!options.contains("--quiet")).then_some("--verbose"));
+        arguments.extend(["a", "--grace=1s", "--", shell, "-c", &script]);
         let tenure = Tenure::without_store(&arguments).env("TENURE_STORE", store.url());
         let run = tenure.start_with_stderr(&files.path("messages"));
         assert!(eventually(TIMEOUT, || files.read("pids").ends_with('\n')));
@@ -89,6 +116,11 @@ impl Job {
 
     fn has_said(&self, text: &str) -> bool {
         self.files.read("messages").contains(text)
+    }
+
+    fn release_by_force(&self) {
+        let release = ["release", "a", "--force", "--store", &self.store.url()];
+        assert_eq!(Tenure::without_store(&release).code(), Some(0));
     }
 
     fn assert_waits(&self) {
@@ -115,18 +147,21 @@ impl Job {
 
 fn check_end(shell: &str, line: &str, kind: Kind, status: i32) {
     let mut job = Job::start(shell, "run", line, &format!("exit {status}"));
-    if kind == Work {
+    let is_awaited = matches!(kind, Work | Logged | LoggedApart);
+    if is_awaited {
         job.assert_waits();
     }
-    if let Work | Foreground = kind {
+    if is_awaited || kind == Foreground {
         fs::remove_file(job.files.path("work")).unwrap();
     }
     assert_eq!(job.run.wait().code(), Some(status));
     match kind {
-        Work | Foreground => assert!(job.files.has("finished")),
         InGroup | Daemon => job.assert_survives(),
+        _ => assert!(job.files.has("finished")),
     }
-    assert_eq!(job.has_said(WAITING), kind == Work);
+    // Only a slow start of `nohup` or `setsid` looks like work.
+    assert_in_time!(job.has_said(WAITING) == is_awaited);
+    assert!(!job.has_said("without the lock"));
 }
 
 fn check_stop(shell: &str, line: &str, kind: Kind, is_lost: bool) {
@@ -135,14 +170,13 @@ fn check_stop(shell: &str, line: &str, kind: Kind, is_lost: bool) {
         job.files.wait_for("ready");
     }
     if is_lost {
-        let release = ["release", "a", "--force", "--store", &job.store.url()];
-        assert_eq!(Tenure::without_store(&release).code(), Some(0));
+        job.release_by_force();
     } else {
         job.run.signal(Signal::TERM);
     }
     assert_eq!(job.run.wait().code(), is_lost.then_some(76));
     match kind {
-        Daemon => job.assert_survives(),
+        Daemon | LoggedApart => job.assert_survives(),
         _ => job.assert_stopped(),
     }
 }
@@ -205,7 +239,7 @@ fn killed_guard_process_is_not_waited_for() {
     // The guard process leads the group of the script.
     let end = "read _ _ _ _ guard _ </proc/$$/stat; kill -KILL $guard
         while grep -qv ') Z ' /proc/$guard/stat; do sleep 0.02; done";
-    let mut job = Job::start("sh", "lead", "sh work >log 2>&1 &", end);
+    let mut job = Job::start("sh", "lead", "nohup sh work >log 2>&1 &", end);
     assert_eq!(job.run.wait().code(), Some(0));
     assert!(!job.has_said(WAITING));
     job.assert_survives();
@@ -221,7 +255,7 @@ fn wait_has_a_bound_at_which_only_a_leader_stops_the_work() {
 
     let mut job = Job::start("sh", "lead", "sh work &", "");
     assert_eq!(job.run.wait().code(), Some(0));
-    assert_in_time!(job.has_said(&format!("{WAITING} 5 s")));
+    assert_in_time!(job.has_said(&format!("{WAITING} up to 5 s")));
     job.assert_stopped();
 }
 
@@ -261,4 +295,121 @@ fn script_can_wait_for_the_end_of_a_daemon_that_it_has_stopped() {
     let stop = "kill $(cat pids); while kill -0 $(cat pids); do sleep 0.02; done";
     let mut job = Job::start("sh", "run", "setsid -f sh work", stop);
     assert_eq!(job.run.wait().code(), Some(0));
+}
+
+#[test]
+fn no_end_of_the_wait_stops_a_process_that_may_be_a_service() {
+    let signals = [
+        Signal::TERM,
+        Signal::INT,
+        Signal::HUP,
+        Signal::TSTP,
+        Signal::KILL,
+    ];
+    for signal in signals.map(Some).into_iter().chain([None]) {
+        let mut job = Job::start("sh", "run --once=1h", "sh work >log 2>&1 &", "");
+        job.assert_waits();
+        match signal {
+            Some(signal) => job.run.signal(signal),
+            None => job.release_by_force(),
+        }
+        let status = signal.map_or(Some(76), |it| (it != Signal::KILL).then_some(0));
+        assert_eq!(job.run.wait().code(), status, "{signal:?}");
+        job.assert_survives();
+        assert_eq!(job.has_said("running without the lock"), status.is_some());
+    }
+
+    let mut job = Job::start("sh", "lead --wait-for-work=1s", "sh work >log 2>&1 &", "");
+    assert_eq!(job.run.wait().code(), Some(0));
+    job.assert_survives();
+}
+
+#[test]
+fn drain_waits_for_a_worker_with_a_log() {
+    let mut job = Job::start("sh", "run --drain", "sh work >log 2>&1 &", "");
+    job.assert_waits();
+    // As systemd does.
+    [Signal::TERM, Signal::CONT]
+        .into_iter()
+        .for_each(|it| job.run.signal(it));
+    assert_eq!(job.run.wait().code(), Some(0));
+    let messages = job.files.read("messages");
+    assert!(
+        messages.contains("has 1 s to finish") && !messages.contains(" ms after"),
+        "{messages}"
+    );
+}
+
+#[test]
+fn work_that_outlasts_the_bound_is_reported_even_with_quiet_but_not_with_a_bound_of_zero() {
+    let schedule = "schedule --once-per=12mo --start-within=400d";
+    for (mode, seconds) in [("run --once-per=12mo", 2), (schedule, 7)] {
+        let options = format!("{mode} --quiet --wait-for-work=2s");
+        let job = Job::start("sh", &options, "sh work >log 2>&1 &", "");
+        assert!(eventually(TIMEOUT, || job.has_said("--wait-for-work")));
+        assert_in_time!(
+            job.has_said(&format!(" {seconds} s after")),
+            "{}",
+            job.files.read("messages")
+        );
+        assert_eq!(
+            crate::once::run(&job.store, "a --once-per=12mo --wait=1m"),
+            (0, false)
+        );
+    }
+
+    let mut job = Job::start("sh", "run --wait-for-work=0", "sh work &", "");
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert!(!job.has_said(WAITING) && !job.has_said("warning"));
+    job.assert_survives();
+}
+
+#[test]
+fn without_a_bound_everything_is_work() {
+    for line in [
+        "sh work >log 2>&1 &",
+        "bash -c 'set -m; sh work >log 2>&1 &'",
+    ] {
+        let mut job = Job::start("sh", "run --once=1h --wait-for-work=forever", line, "");
+        job.assert_waits();
+        job.run.signal(Signal::TERM);
+        assert!(!job.run.wait().success());
+        job.assert_stopped();
+
+        let mut job = Job::start(
+            "sh",
+            "run --once=1h --wait-for-work=forever --time-limit=4s",
+            line,
+            "",
+        );
+        assert_eq!(job.run.wait().code(), Some(124));
+        job.assert_stopped();
+        assert_eq!(crate::once::run(&job.store, "a --once=1h"), (0, true));
+    }
+}
+
+#[test]
+fn stop_does_not_stand_behind_the_exits_of_workers() {
+    // Each worker ends when it has read one byte, and then lets the next one end.
+    let line = "mkfifo turns; exec 3<>turns; echo $$ >pids
+        for i in $(seq 500); do (head -c 1 <&3 >/dev/null; echo >>ended; sleep 0.01; echo >&3) & done";
+    let mut job = Job::start("sh", "run", line, "echo >&3");
+    let ended = |job: &Job| job.files.read("ended").len();
+    assert!(eventually(TIMEOUT, || ended(&job) >= 100));
+    let before = ended(&job);
+    job.run.signal(Signal::TERM);
+    job.run.wait();
+    assert_in_time!(ended(&job) < before + 100, "{before} to {}", ended(&job));
+}
+
+#[test]
+fn daemon_of_a_leader_is_reported_even_with_quiet_and_not_stopped() {
+    let mut job = Job::start("sh", "lead --quiet", "setsid -f sh work >log 2>&1", "");
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert!(
+        job.has_said("its daemon `sh`"),
+        "{}",
+        job.files.read("messages")
+    );
+    job.assert_survives();
 }

@@ -111,6 +111,20 @@ fn password_of_the_option_is_shown_neither_by_ps_nor_by_an_error() {
         (&["run", "a", "--wait", url, "true"], 64, "--wait"),
         (&["run", "a", joined, url, "--", "true"], 127, "not found"),
         (&["run", url, joined, "none"], 127, "not found"),
+        (&["status", url, joined], 0, "***"),
+        (&["status", url, joined, "--json"], 0, "***"),
+        (&["forget", url, joined], 0, "***"),
+        (&["release", url, joined, "--force"], 0, "***"),
+        (
+            &["run", "sync:ssh://git@host/a", "-v", joined, "true"],
+            0,
+            "`sync:ssh://git@host/a`",
+        ),
+        (
+            &["run", "refresh-token=web1", "-v", joined, "true"],
+            0,
+            "`refresh-token=web1`",
+        ),
     ] {
         let (found, out, err) = crate::once::parts(Tenure::without_store(arguments).output());
         let all = out + &err;

@@ -26,7 +26,11 @@ pub(super) fn run(
     messages: &Messages,
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
-    let keep = keep(args)?;
+    let period = once::period(args)?;
+    if let Some(period) = &period {
+        once::warn_of_cron_zone(args, period, messages);
+    }
+    let keep = period.map(Keep::from).or(args.once.map(Keep::from));
     let runner = Runner::new(args, messages, event_log, |_| Ok(()))?;
     let (locks, observer) = runner.connect()?;
     runner.acquire_and_run(locks, &observer, keep, None)
@@ -38,7 +42,6 @@ pub(super) fn lead(
     messages: &Messages,
     event_log: &EventLog,
 ) -> Result<RunResult, ExitError> {
-    let keep = keep(args)?;
     let name = escape_unprintable(args.name.as_bytes());
     let mut runner = Runner::new(args, messages, event_log, |store| {
         let store = store.description();
@@ -49,7 +52,7 @@ pub(super) fn lead(
     let (locks, observer) = runner.connect_to(Arc::clone(&runner.current_sender))?;
 
     loop {
-        let result = runner.acquire_and_run(locks.clone(), &observer, keep.clone(), None)?;
+        let result = runner.acquire_and_run(locks.clone(), &observer, None, None)?;
         if !result.should_lead_again {
             return Ok(result);
         }
@@ -102,10 +105,4 @@ fn run_scheduled(
         let _ = locks.close_within(CLOSE_TIMEOUT);
     }
     result
-}
-
-/// Returns for how long a success is remembered, if it is.
-fn keep(args: &RunArgs) -> Result<Option<Keep>, ExitError> {
-    let period = once::period(args)?;
-    Ok(period.map(Keep::from).or(args.once.map(Keep::from)))
 }

@@ -52,16 +52,10 @@ impl<'a> ScheduledJob<'a> {
         messages: &'a Messages,
         event_log: &'a EventLog,
     ) -> Result<ScheduledJob<'a>, ExitError> {
-        let mut schedule = Schedule::new(period.clone())
-            .attempts(args.attempts)
-            .retry_after(args.retry_after);
-        if let Some(limit) = args.start_within {
-            schedule = schedule.start_within(limit);
-        }
         Ok(ScheduledJob {
             args,
+            timetable: timetable(args, period.clone())?,
             period,
-            timetable: Timetable::new(schedule)?,
             name: escape_unprintable(args.run.name.as_bytes()),
             messages,
             event_log,
@@ -279,6 +273,16 @@ impl<'a> ScheduledJob<'a> {
         let text = format!("`{}` {what}; {sequel}", self.name);
         self.messages.print(&text);
     }
+}
+
+pub(super) fn timetable(args: &ScheduleArgs, period: Period) -> Result<Timetable, Error> {
+    let mut schedule = Schedule::new(period)
+        .attempts(args.attempts)
+        .retry_after(args.retry_after);
+    if let Some(limit) = args.start_within {
+        schedule = schedule.start_within(limit);
+    }
+    Timetable::new(schedule)
 }
 
 fn clocks(started_at: Instant) -> Clocks {

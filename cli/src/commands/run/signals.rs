@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use signal_hook::consts::{
-    SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGUSR1, SIGUSR2,
+    SIGCHLD, SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGUSR1,
+    SIGUSR2,
 };
 use signal_hook::iterator::{Handle, Signals};
 
 use super::inbox::RunEvent;
 use super::terminal::Terminal;
+use crate::exit;
 use crate::interrupt::with_signals_blocked;
 
 /// The signals that `tenure` forwards to the command. If no command is running, these signals end
@@ -31,6 +33,12 @@ const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
 
 static SHUTDOWN: OnceLock<i32> = OnceLock::new();
 
+/// Notes a Ctrl-C that only the command has got. It ends a schedule, and later reaches the caller.
+pub(super) fn note_ctrl_c() {
+    let _ = SHUTDOWN.set(SIGINT);
+    exit::interrupt_caller_at_exit();
+}
+
 /// Returns the first TERM or INT that has arrived, even if its event was handled long ago.
 pub(super) fn received_shutdown() -> Option<i32> {
     SHUTDOWN.get().copied()
@@ -38,7 +46,10 @@ pub(super) fn received_shutdown() -> Option<i32> {
 
 /// Returns whether a signal concerns only job control or a child, and so interrupts nothing.
 pub(super) fn is_job_control(signal: i32) -> bool {
-    matches!(signal, SIGCHLD | SIGCONT | SIGTSTP | SIGTTIN | SIGTTOU)
+    matches!(
+        signal,
+        SIGCHLD | SIGCONT | SIGTSTP | SIGTTIN | SIGTTOU | SIGURG
+    )
 }
 
 /// Starts a thread that sends an event for every signal.
@@ -52,7 +63,7 @@ pub(super) fn spawn_signal_thread(
     let handled = FORWARDED_SIGNALS
         .into_iter()
         .filter(|signal| !ignored.contains(signal));
-    let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT]).collect();
+    let handled: Vec<i32> = handled.chain([SIGCHLD, SIGCONT, SIGURG]).collect();
     let mut signals = with_signals_blocked(|| Signals::new(&handled))?;
     // `tenure` inherits its parent's signal mask, so unblock the signals that it handles. For
     // example, if SIGCHLD stayed blocked, `tenure` would never notice that the command has ended.

@@ -59,6 +59,10 @@ impl Terminal {
         self.given_to.is_some()
     }
 
+    pub(super) fn has_hung_up(&self) -> bool {
+        matches!(tcgetpgrp(&self.device), Err(Errno::IO | Errno::NOTTY))
+    }
+
     /// Returns whether `tenure` is in the foreground process group of the terminal.
     pub(super) fn is_tenure_in_foreground(&self) -> bool {
         tcgetpgrp(&self.device).is_ok_and(|group| group == getpgrp())

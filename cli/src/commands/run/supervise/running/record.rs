@@ -1,11 +1,8 @@
-//! Lets the processes that a scheduled job has left behind end by themselves.
-//!
-//! A shell does not wait for a filter in `>(..)`, which still has output to write. The outcome is
-//! recorded before the wait. Otherwise a time limit, a loss or KILL would repeat a finished job.
+//! Records the outcome of a scheduled job while its other processes still run.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::process::Signal;
 use signal_hook::consts::SIGTERM;
@@ -15,53 +12,26 @@ use tenure::blocking::BlockingLock;
 use super::{GROUP_POLL_INTERVAL, RunningCommand, time_to_stop};
 use crate::commands::run::args::RunArgs;
 use crate::commands::run::group::SignalTarget;
-use crate::commands::run::leftovers::report_stop;
 use crate::commands::run::supervise::{FinishedCommand, RecordedEnd};
 use crate::commands::run::tree::ProcessTree;
-use crate::output::format_duration;
-
-/// How long the processes get no signal after the end of the command.
-const MAX_WAIT: Duration = Duration::from_secs(5);
-/// Each poll searches `/proc`, which is slow on a large host.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RunningCommand<'_> {
-    /// Returns whether `tenure` sees processes of the job, and has no reason to stop them yet.
-    pub(super) fn can_leftovers_settle(&mut self) -> bool {
-        self.kill_at.is_none()
-            && self.lost_lock_names.is_empty()
-            && self.refresh_tree() == Some(false)
-    }
-
-    /// Records the outcome, waits for the job's other processes, and stops those that remain.
-    pub(super) fn record_and_settle(&mut self, finished: &mut FinishedCommand) {
-        let ended_at = Instant::now();
-        let messages = self.supervisor.messages;
-        // Background processes ignore Ctrl-C, so it must reach `tenure`.
+    /// Returns the outcome, unless there is nothing left to wait for. Later events do not change it.
+    pub(super) fn record_if_processes_remain(&mut self) -> Option<FinishedCommand> {
+        if self.is_lost_or_stopping() || self.refresh_tree() != Some(false) {
+            return None;
+        }
+        // The write can take long, so Ctrl-C must reach `tenure`, and the guard process must know
+        // the other groups.
         if let Some(terminal) = self.terminal.as_mut() {
             terminal.take_back_from_command();
         }
-
-        // If `tenure` is killed meanwhile, the guard process must find those in other groups too.
         self.remember_descendants();
-        finished.recorded = self.record_under_watch(finished);
-        messages.print_verbose(&format!(
-            "the command has ended; its other processes have up to {} to end",
-            format_duration(MAX_WAIT)
-        ));
-        while self.can_leftovers_settle()
-            && let Some(pause) = next_pause(ended_at, self.drains_until, Instant::now())
-        {
-            self.handle_event(self.supervisor.inbox.recv_timeout(pause));
-        }
 
-        if let Some(tree) = &self.tree {
-            report_stop(tree, ended_at.elapsed(), messages);
-        }
-        self.end_leftovers();
-        self.supervise();
-        // This only shortens the wait for the release, once the outcome is recorded.
-        finished.shutdown_requested |= self.shutdown_requested && finished.recorded.is_some();
+        self.is_outcome_final = true;
+        let mut finished = self.outcome();
+        finished.recorded = self.record_under_watch(&finished);
+        Some(finished)
     }
 
     /// Records the outcome. Returns `None` if the system refuses the thread of the [`LossWatch`].
@@ -127,12 +97,4 @@ impl LossWatch<'_> {
             }
         }
     }
-}
-
-/// Returns the time until the next poll, or `None` if the wait is over. It does not outlast the
-/// grace of a drain, because whoever has sent TERM sends KILL soon after that.
-fn next_pause(ended_at: Instant, drains_until: Option<Instant>, now: Instant) -> Option<Duration> {
-    let limit = ended_at + MAX_WAIT;
-    let until = drains_until.map_or(limit, |until| until.min(limit));
-    (now < until).then(|| POLL_INTERVAL.min(until - now))
 }
