@@ -9,7 +9,8 @@ use syn::parse::ParseStream;
 use syn::visit_mut::{self, VisitMut};
 use syn::{Error, Expr, Result};
 
-use crate::args::{Attribute, LockedArgs};
+use crate::args::LockedArgs;
+use crate::attribute::Attribute;
 
 /// The functions and methods that cannot do the work.
 const INERT: [&str; 8] = [

@@ -5,9 +5,11 @@ use crate::time::Tick;
 use alloc::vec::Vec;
 use core::mem::take;
 
-use super::companions::MAX_COMPANIONS;
 use super::index::KeyIndex;
 use super::{LeaseId, LeaseTable, Slot};
+
+/// How far from the front of the queue a [companion](super::companions) can be.
+pub(super) const MAX_COMPANIONS: usize = 256;
 
 /// The position of a request in the queue that this process keeps for the lock. The queue is a
 /// ring: the last request precedes the first.

@@ -1,14 +1,34 @@
 //! Keeps a step of the wall clock from ending or stretching a lease.
 //!
-//! The file has times of the wall clock. But the row of a lease or a waiter also has a [`Stamp`], which says by
-//! how much that clock was ahead of the machine's uptime. If that differs later, the clock was set,
-//! and the lease ends that much earlier or later. Each row stands for itself, so no step is counted
-//! twice, and a row without a stamp never moves.
-
-use crate::table::Now;
+//! The file has times of the wall clock. But the row of a lease or a waiter also has a [`Stamp`],
+//! which says by how much that clock was ahead of the machine's uptime. If that differs later, the
+//! clock was set, and the lease ends that much earlier or later. Each row stands for itself, so no
+//! step is counted twice, and a row without a stamp never moves.
 
 /// A smaller difference, in milliseconds, comes from reading two clocks one after the other.
 const JITTER_MS: i64 = 5;
+
+/// The time of a command. It is read after the command can write, so no command sees an earlier
+/// time than the previous one, unless the clock is set.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub(crate) us: u64,
+    /// The time as it is stored in the file: in whole milliseconds, rounded down.
+    pub(crate) ms: i64,
+    /// `None` if the machine does not tell its uptime.
+    pub(crate) clocks: Option<Clocks>,
+}
+
+impl Now {
+    pub(crate) fn of(us: u64) -> Now {
+        let ms = i64::try_from(us / 1_000).unwrap_or(i64::MAX);
+        Now {
+            us,
+            ms,
+            clocks: None,
+        }
+    }
+}
 
 /// The clock that counts the time since the machine was started, including suspensions.
 #[derive(Clone, Copy, Debug)]

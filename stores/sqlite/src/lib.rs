@@ -67,6 +67,7 @@ mod forks;
 mod identity;
 mod place;
 mod results;
+mod sql;
 mod store;
 mod sweep;
 mod table;

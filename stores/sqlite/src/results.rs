@@ -6,7 +6,9 @@
 use rusqlite::{Connection, Result, params};
 use tenure_client::engine::{Bytes, ResultChange};
 
-use crate::table::{Now, SqliteTable, bytes, integer, one, run};
+use crate::clock::Now;
+use crate::sql::{bytes, integer, one, run};
+use crate::table::SqliteTable;
 
 const CREATE: &str = "
 create table tenure_results (key blob primary key not null, value blob not null, until_ms integer not null) strict;

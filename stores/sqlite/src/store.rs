@@ -19,13 +19,15 @@ use tenure_client::{Capabilities, StoreFault};
 use tenure_core::record::Record;
 
 use crate::clock::Machine;
+use crate::clock::Now;
 use crate::disk;
 use crate::error;
 use crate::facts::facts;
 use crate::file::{self, OpenFile};
 use crate::results;
+use crate::sql::{one, run};
 use crate::sweep::sweep;
-use crate::table::{self, Now, SqliteTable, one, run};
+use crate::table::{SqliteTable, records};
 
 /// How many commands are executed between two deletions of old rows.
 const SWEEP_EVERY: u32 = 1_000;
@@ -420,7 +422,7 @@ impl Engine for Sqlite {
         {
             return Ok(None);
         }
-        let force_released = self.read(table::all_forced)?;
+        let force_released = self.read(records::all_forced)?;
         if let Some(open) = &mut self.open {
             open.version = version;
         }

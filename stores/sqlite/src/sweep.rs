@@ -3,8 +3,10 @@
 use rusqlite::{Connection, Result, params};
 use tenure_core::fence::DAY_US;
 
+use crate::clock::Now;
 use crate::results;
-use crate::table::{Now, SqliteTable, one, run};
+use crate::sql::{one, run};
+use crate::table::SqliteTable;
 
 /// Deletes old rows. It reads first, so that other clients are not delayed if there are none.
 pub(crate) fn sweep(conn: &Connection, locks: &SqliteTable, now: Now) -> Result<()> {

@@ -488,7 +488,11 @@ fn secrets_repeated_by_the_server_are_not_shown() -> Outcome {
                 }
                 secrets.assert_not_in(&output, 1);
                 // Check that the error was collected at all.
-                assert!(!refuses_at_once || style == 3 || output.text().contains("ERR "));
+                let text = output.text();
+                assert!(
+                    !refuses_at_once || style == 3 || text.contains("ERR "),
+                    "{text}"
+                );
             }
         }
     }
