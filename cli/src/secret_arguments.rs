@@ -98,11 +98,16 @@ pub(crate) fn hide_secret_names(output: &str) -> String {
 /// are good names.
 fn is_secret_name(name: &str) -> bool {
     let login = name.rsplit_once('@').and_then(|it| it.0.split_once("://"));
+    // In `docker://host:5000/app@sha256:ab`, the colon leads a port. A password can have a slash too.
+    let has_secret = |login: &str| match login.split_once('/') {
+        Some((host, _)) => (host.rsplit_once(':')).is_some_and(|it| it.1.parse::<u16>().is_err()),
+        None => login.contains(':'),
+    };
     let has_key = ["password=", "pwd="]
         .iter()
         .any(|it| name.to_ascii_lowercase().contains(it));
     has_password(name)
-        && (has_key || login.is_some_and(|it| it.1.contains(':')) || Config::from_url(name).is_ok())
+        && (has_key || login.is_some_and(|it| has_secret(it.1)) || Config::from_url(name).is_ok())
 }
 
 /// Judges by the looks, because a URL with a mistake has a password too.
@@ -144,5 +149,13 @@ mod tests {
         ] {
             assert!(!has_password(text), "{text}");
         }
+    }
+
+    #[test]
+    fn port_in_a_name_is_no_password() {
+        assert!(is_secret_name("amqp://app:a/b@host"));
+        assert!(!is_secret_name("docker://host:5000/app@sha256:ab"));
+        assert!(!is_secret_name("docker://host/app:1.2@sha256:ab"));
+        assert!(!is_secret_name("ssh://git@host:22/repo@v1"));
     }
 }

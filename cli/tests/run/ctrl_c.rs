@@ -106,8 +106,16 @@ fn interactive_job_goes_on_after_ctrl_c_under_python() {
 }
 
 #[test]
-fn job_that_a_hang_up_cuts_short_is_not_done_but_one_that_ignores_it_is() {
-    for (trap, is_done) in [("'exit 0'", false), ("''", true)] {
+fn job_that_a_hang_up_cuts_short_is_not_done_but_one_that_ignores_or_misses_it_is() {
+    // The job gets HUP only if the leader of the session exits.
+    let leader = |trap| ["sh", "-c", trap, "sh"];
+    let (exits, stays) = (leader("\"$@\"; :"), leader("trap : HUP; \"$@\"; :"));
+    for (leader, trap, is_done) in [
+        (&[][..], "'exit 0'", false),
+        (&[], "''", true),
+        (&exits, "'exit 0'", false),
+        (&stays, "'exit 0'", true),
+    ] {
         let (store, files) = (SqliteFile::new(), MarkerFiles::new());
         let controller =
             openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
@@ -120,8 +128,7 @@ fn job_that_a_hang_up_cuts_short_is_not_done_but_one_that_ignores_it_is() {
             .unwrap();
         let job = format!("trap {trap} HUP; : >began; until [ -e go ]; do sleep 0.02; done");
         let mut command = clean_command("setsid");
-        command.args([
-            "--ctty",
+        command.arg("--ctty").args(leader).args([
             TENURE,
             "run",
             "a",

@@ -276,18 +276,40 @@ fn term_and_hup_during_the_wait_stop_the_job_but_int_only_ends_the_wait() {
 }
 
 #[test]
-fn schedule_does_not_record_work_that_outlasts_its_drain() {
-    let mut job = Job::start(
-        "sh",
-        "schedule --once-per=12mo --start-within=400d --drain",
-        "sh work &",
-        "",
-    );
+fn work_that_a_drain_must_finish_but_does_not_is_stopped_and_not_recorded() {
+    for mode in [
+        "schedule --start-within=400d",
+        "run --wait-for-work=forever",
+    ] {
+        let options = format!("{mode} --once-per=12mo --drain");
+        let mut job = Job::start("sh", &options, "sh work &", "");
+        job.assert_waits();
+        job.run.signal(Signal::TERM);
+        job.run.wait();
+        job.assert_stopped();
+        assert!(!job.has_said("raise --wait-for-work"));
+        assert_eq!(crate::once::run(&job.store, "a --once-per=12mo"), (0, true));
+    }
+}
+
+#[test]
+fn schedule_reports_a_worker_that_its_stop_cannot_reach() {
+    let options = "schedule --once-per=12mo --start-within=400d --quiet --wait-for-work=1s";
+    let job = Job::start("sh", options, "bash -c 'set -m; sh work >log 2>&1 &'", "");
+    assert!(eventually(TIMEOUT, || job.has_said("without the lock")));
+    job.assert_survives();
+}
+
+#[test]
+fn loss_of_a_second_lock_during_the_wait_for_a_logged_worker_leaves_no_record() {
+    let options = "run --once=1h --also=b --wait-for-work=1h";
+    let mut job = Job::start("sh", options, "sh work >log 2>&1 &", "");
     job.assert_waits();
-    job.run.signal(Signal::TERM);
-    job.run.wait();
-    job.assert_stopped();
-    assert_eq!(crate::once::run(&job.store, "a --once-per=12mo"), (0, true));
+    let release = ["release", "b", "--force", "--store", &job.store.url()];
+    assert_eq!(Tenure::without_store(&release).code(), Some(0));
+    assert_eq!(job.run.wait().code(), Some(76));
+    job.assert_survives();
+    assert_eq!(crate::once::run(&job.store, "a --once=1h"), (0, true));
 }
 
 #[test]

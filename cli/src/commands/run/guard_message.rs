@@ -21,8 +21,8 @@ pub(super) enum GuardMessage {
     Descendants(Vec<Identity>),
     /// The locks are valid for this long.
     TimeLeft(Duration),
-    /// Asks whether the group has got INT. The answer is one byte, 0 or 1.
-    WasInterrupted,
+    /// Asks whether the group has got this signal. The answer is one byte, 0 or 1.
+    HasGot(i32),
 }
 
 impl GuardMessage {
@@ -36,7 +36,7 @@ impl GuardMessage {
         match self {
             Self::Command(id) => id.as_raw_nonzero().to_string(),
             Self::Descendants(all) => Vec::from_iter(all.iter().map(Identity::to_string)).join(" "),
-            Self::WasInterrupted => "?".to_owned(),
+            Self::HasGot(signal) => format!("?{signal}"),
             Self::TimeLeft(time) => format!("+{}", time.as_micros()),
         }
     }
@@ -46,8 +46,8 @@ impl GuardMessage {
         if let Some((_, micros)) = line.split_once('+') {
             return Some(Self::TimeLeft(Duration::from_micros(micros.parse().ok()?)));
         }
-        if line == "?" {
-            return Some(Self::WasInterrupted);
+        if let Some(signal) = line.strip_prefix('?') {
+            return signal.parse().ok().map(Self::HasGot);
         }
         if let Ok(id) = line.parse() {
             return Pid::from_raw(id).map(Self::Command);

@@ -25,7 +25,7 @@ impl RunningCommand<'_> {
     /// recorded already.
     pub(super) fn deal_with_leftovers(&mut self, ending: Ending) -> Option<FinishedCommand> {
         let (messages, ended_at) = (self.supervisor.messages, Instant::now());
-        let mut recorded = None;
+        let (mut recorded, mut needs_more_time) = (None, false);
         for wait in leftovers::waits(self.supervisor.args, ending) {
             let left = self.wait(wait);
             let waited = ended_at.elapsed();
@@ -34,17 +34,24 @@ impl RunningCommand<'_> {
                 let has_used_up_drain = self.drains_until.is_some_and(|at| at <= Instant::now());
                 if is_stopping && self.shutdown_requested {
                     self.revoke_success(received_shutdown().unwrap_or(SIGTERM));
-                } else if wait.end == End::Record && has_used_up_drain && !left.is_empty() {
+                } else if (wait.end == End::Record || self.waits_forever())
+                    && has_used_up_drain
+                    && !left.is_empty()
+                {
                     self.revoke_success(SIGTERM);
                 }
+                needs_more_time = !left.is_empty() && !has_used_up_drain;
             }
             match wait.end {
-                End::Record if !is_stopping => recorded = self.record_if_processes_remain(),
+                End::Record if !is_stopping => {
+                    recorded = self.record_if_processes_remain();
+                    self.warn_of_work_beyond_a_stop(left, waited);
+                }
                 End::Stop | End::Warn
                     if wait.awaited == Awaited::Work && left.is_empty() && !is_stopping => {}
                 End::Stop if !self.stops_nothing => {
                     if !left.is_empty() {
-                        leftovers::report_stop(&left, ending, waited, messages);
+                        leftovers::report_stop(&left, needs_more_time, waited, messages);
                     }
                     self.end_leftovers();
                     break;
@@ -64,6 +71,15 @@ impl RunningCommand<'_> {
             }
         }
         recorded
+    }
+
+    /// No later wait sees an orphan with a log in another group.
+    fn warn_of_work_beyond_a_stop(&self, mut left: Vec<Process>, waited: Duration) {
+        let Some(tree) = &self.tree else { return };
+        left.retain(|it| tree.is_beyond_a_stop(it));
+        if !left.is_empty() {
+            leftovers::warn(&left, Awaited::Work, waited, self.supervisor.messages);
+        }
     }
 
     /// Handles events until the processes have ended or the wait is over. Returns those that remain.
@@ -97,6 +113,12 @@ impl RunningCommand<'_> {
             for event in self.next_events(pause.min(rest)) {
                 if self.ends_only_the_wait(wait, &event) {
                     self.shutdown_requested |= received_shutdown().is_some();
+                    // The record must show the loss. A leader has none, and must not start again.
+                    if let RunEvent::Lost(name, lost) = &event
+                        && !self.supervisor.args.is_leader_mode
+                    {
+                        self.handle_loss(name, lost);
+                    }
                     return left;
                 }
                 self.handle_event_in_wait(wait, event);
@@ -187,8 +209,7 @@ impl RunningCommand<'_> {
             // Even Ctrl-Z would suspend a service.
             RunEvent::Signal(signal) if self.stops_nothing => !self.begins_drain(signal),
             // Whoever loses patience does not want to stop the services of a finished script.
-            RunEvent::Signal(SIGINT) => wait.end == End::Warn && !self.waits_forever(),
-            // The release reports the loss.
+            RunEvent::Signal(SIGINT) => wait.end == End::Warn,
             RunEvent::Lost(..) => self.stops_nothing,
             _ => false,
         }
