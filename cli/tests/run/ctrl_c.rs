@@ -63,6 +63,24 @@ fn ctrl_c_reaches_the_caller_after_the_clean_up_and_the_release() {
 }
 
 #[test]
+fn ctrl_c_in_the_wait_for_work_stops_bash_and_keeps_the_success() {
+    let (store, files) = (SqliteFile::new(), MarkerFiles::new());
+    let job = "(while [ -e work ]; do sleep 0.02; done) >log 2>&1 &";
+    let script = format!("{TENURE} run a --once=1h -c '{job}'; : >went-on");
+    files.write("work", "");
+    let folder = files.path_string("");
+    let mut terminal =
+        TerminalProgram::start(&store, &["env", "-C", &folder, "bash", "-c", &script]);
+    terminal.wait_for(crate::scripts::WAITING);
+    terminal.press("\x03");
+    wait_until("the lock is free", || store.remaining_lease("a").is_none());
+    std::fs::remove_file(files.path("work")).unwrap();
+    terminal.wait_for_all();
+    assert!(!files.has("went-on"));
+    assert_eq!(crate::once::run(&store, "a --once=1h"), (0, false));
+}
+
+#[test]
 fn ctrl_c_stops_all_jobs_of_make() {
     for log in ["", ">>log 2>&1"] {
         let store = SqliteFile::new();

@@ -19,7 +19,8 @@ impl Held {
     /// long work should [`check`](Held::check) it between its steps.
     ///
     /// If the runtime ends, as when `main` returns, `check` fails, but a thread renews the lock until
-    /// the work has returned, even if it hangs. That thread cannot reconnect to Redis.
+    /// the work has returned, even if it hangs. That thread cannot reconnect to Redis. Closing the
+    /// client ends the renewals, also at the limit of a [`drain`](crate::Locks::drain).
     ///
     /// For async work, move the guard into the task instead.
     ///

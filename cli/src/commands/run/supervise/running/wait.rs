@@ -11,6 +11,7 @@ use crate::commands::run::inbox::RunEvent;
 use crate::commands::run::leftovers::{self, Awaited, End, Ending, Wait};
 use crate::commands::run::signals::received_shutdown;
 use crate::commands::run::supervise::FinishedCommand;
+use crate::commands::run::terminal::Terminal;
 use crate::commands::run::tree::Process;
 use crate::duration::WaitLimit;
 use crate::exit::{self, ProcessExit};
@@ -113,6 +114,8 @@ impl RunningCommand<'_> {
             for event in self.next_events(pause.min(rest)) {
                 if self.ends_only_the_wait(wait, &event) {
                     self.shutdown_requested |= received_shutdown().is_some();
+                    self.was_wait_interrupted = matches!(event, RunEvent::Signal(SIGINT))
+                        && (self.terminal.as_ref()).is_some_and(Terminal::is_tenure_in_foreground);
                     // The record must show the loss. A leader has none, and must not start again.
                     if let RunEvent::Lost(name, lost) = &event
                         && !self.supervisor.args.is_leader_mode
