@@ -54,7 +54,7 @@ impl LeaseTable {
 }
 
 impl Slot {
-    fn is_ending(&self) -> bool {
+    pub(super) fn is_ending(&self) -> bool {
         matches!(self.state, State::Releasing | State::CleaningUp)
     }
 

@@ -15,8 +15,9 @@ const MIN_SIZE: usize = 2 * MAX_WRITE_SIZE;
 const MAX_SIZE: usize = 64 << 20;
 /// A read takes at least this much room, because its value can be longer than all before.
 const MIN_VALUE_LEN: usize = 256;
-/// The speed that a link is taken to have until it has shown more or less: 2 Mbit/s.
-const BYTES_PER_MS: u128 = 250;
+/// The speed that a link is taken to have until it has shown more or less: 2 Mbit/s, less a
+/// fifth for the round trip and the headers.
+const BYTES_PER_MS: u128 = 200;
 
 #[derive(Clone, Debug)]
 pub(super) struct DataWindow {
@@ -130,7 +131,8 @@ impl DataWindow {
     fn take_room(&mut self, len: Option<usize>) -> Option<Room> {
         let len = self.room_for(len);
         let total_len = self.used + len;
-        (self.used == 0 || total_len <= self.size).then(|| {
+        // The last step may exceed the size. Otherwise a window of a few large ones could not grow.
+        (self.used == 0 || self.used < self.size).then(|| {
             self.used = total_len;
             Room { len, total_len }
         })
@@ -157,7 +159,17 @@ mod tests {
         bytes_per_ms: u64,
         latency_ms: u64,
     ) -> (u64, u64) {
-        let timeout = || Duration::from_millis(270);
+        burst_with_timeout(window, len, bytes_per_ms, latency_ms, 270)
+    }
+
+    fn burst_with_timeout(
+        window: &mut DataWindow,
+        len: usize,
+        bytes_per_ms: u64,
+        latency_ms: u64,
+        timeout_ms: u64,
+    ) -> (u64, u64) {
+        let timeout = || Duration::from_millis(timeout_ms);
         let enter = |number| window.enter(QueryId(number), Some(len), timeout);
         let mut sent = VecDeque::from_iter((0..1_000).filter_map(enter).map(|room| (0, room)));
         let (mut link_free_us, mut now_us, mut longest_us) = (0, 0, 0);
@@ -193,6 +205,22 @@ mod tests {
     fn burst_of_small_writes_on_a_fast_link_takes_few_round_trips() {
         let (whole_ms, _) = burst(700, 125_000, 50);
         assert!(whole_ms < 160, "{whole_ms}");
+    }
+
+    /// The shortest lease that the manual allows is 20 round trips.
+    #[test]
+    fn window_grows_even_if_a_round_trip_takes_half_of_the_timeout() {
+        for len in [MAX_WRITE_SIZE / 2 + 700, MAX_WRITE_SIZE + 700] {
+            let (whole_ms, _) =
+                burst_with_timeout(&mut DataWindow::default(), len, 1 << 20, 50, 90);
+            assert!(whole_ms < 17 * 50, "{whole_ms}");
+        }
+    }
+
+    #[test]
+    fn first_burst_at_two_megabits_leaves_a_renewal_its_time() {
+        let (_, longest_ms) = burst(700, 250, 20);
+        assert!(longest_ms < 250, "{longest_ms}");
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Tables {
 
     /// Returns whether a fenced write or a read has to wait before it is sent to this server.
     pub(super) fn defers(&mut self, id: QueryId, server: u32) -> bool {
-        // The writes of a lock go on after its release.
+        // A released lock is not renewed, so its writes must not wait for the sake of its renewals.
         let timeout = || {
             self.leases
                 .reply_timeouts()
