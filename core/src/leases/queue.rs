@@ -149,7 +149,7 @@ pub fn backdate(table: &mut LeaseTable, id: LeaseId, requested_at: Tick) {
 
 /// Returns whether any lease is neither held nor pausing between its attempts.
 pub fn has_open_steps(table: &LeaseTable) -> bool {
-    table.len() > table.held_count as usize + table.waiters_in_backoff.len()
+    table.len() > table.held_count + table.waiters_in_backoff.len()
 }
 
 /// Reports the first refusal of a request, also for those that would have entered with it.
