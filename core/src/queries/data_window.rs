@@ -111,6 +111,9 @@ impl DataWindow {
         if round_trip > allowed {
             self.size = fitting.min(self.size);
         } else if !self.waiting.is_empty() {
+            // Only whole steps fit, so a window of a few large ones could otherwise never grow.
+            let has_not_queued = round_trip <= self.shortest_round_trip * 9 / 8;
+            let fitting = fitting + if has_not_queued { room.len } else { 0 };
             // A link with a rate limit lets the first bytes through at full speed.
             self.size = fitting.clamp(self.size, self.size + 3 * room.len);
         }
@@ -131,8 +134,7 @@ impl DataWindow {
     fn take_room(&mut self, len: Option<usize>) -> Option<Room> {
         let len = self.room_for(len);
         let total_len = self.used + len;
-        // The last step may exceed the size. Otherwise a window of a few large ones could not grow.
-        (self.used == 0 || self.used < self.size).then(|| {
+        (self.used == 0 || total_len <= self.size).then(|| {
             self.used = total_len;
             Room { len, total_len }
         })
@@ -219,8 +221,10 @@ mod tests {
 
     #[test]
     fn first_burst_at_two_megabits_leaves_a_renewal_its_time() {
-        let (_, longest_ms) = burst(700, 250, 20);
-        assert!(longest_ms < 250, "{longest_ms}");
+        for len in [700, MAX_WRITE_SIZE] {
+            let (_, longest_ms) = burst(len, 250, 20);
+            assert!(longest_ms < 250, "{longest_ms}");
+        }
     }
 
     #[test]

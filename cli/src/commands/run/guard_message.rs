@@ -7,6 +7,7 @@ use std::process::ChildStdin;
 use std::time::Duration;
 
 use rustix::process::Pid;
+use signal_hook::consts::SIGINT;
 
 use super::tree::Identity;
 
@@ -36,6 +37,7 @@ impl GuardMessage {
         match self {
             Self::Command(id) => id.as_raw_nonzero().to_string(),
             Self::Descendants(all) => Vec::from_iter(all.iter().map(Identity::to_string)).join(" "),
+            Self::HasGot(SIGINT) => "?".to_owned(),
             Self::HasGot(signal) => format!("?{signal}"),
             Self::TimeLeft(time) => format!("+{}", time.as_micros()),
         }
@@ -47,7 +49,7 @@ impl GuardMessage {
             return Some(Self::TimeLeft(Duration::from_micros(micros.parse().ok()?)));
         }
         if let Some(signal) = line.strip_prefix('?') {
-            return signal.parse().ok().map(Self::HasGot);
+            return Some(Self::HasGot(signal.parse().unwrap_or(SIGINT)));
         }
         if let Ok(id) = line.parse() {
             return Pid::from_raw(id).map(Self::Command);
@@ -71,6 +73,7 @@ mod tests {
                 GuardMessage::Descendants(descendants.into()),
             ),
             ("", GuardMessage::Descendants(Vec::new())),
+            ("?", GuardMessage::HasGot(SIGINT)),
             ("+3000", GuardMessage::TimeLeft(Duration::from_millis(3))),
         ] {
             assert_eq!(message.line(), line);
