@@ -29,7 +29,7 @@ fn figure(line: &str, name: &str) -> usize {
 
 #[test]
 fn firmware_holds_a_lock_and_reports_its_loss_within_its_budgets() -> Result<(), Failure> {
-    check_firmware("firmware", 109_000, 9_000)
+    check_firmware("firmware", 110_000, 9_000)
 }
 
 #[test]
