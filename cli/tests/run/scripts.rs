@@ -414,10 +414,18 @@ fn without_a_bound_everything_is_work() {
 fn stop_does_not_stand_behind_the_exits_of_workers() {
     // Each worker ends when it has read one byte, and then lets the next one end.
     let line = "mkfifo turns; exec 3<>turns; echo $$ >pids
-        for i in $(seq 500); do (head -c 1 <&3 >/dev/null; echo >>ended; sleep 0.01; echo >&3) & done";
+        for i in $(seq 500); do
+            (head -c 1 <&3 >/dev/null; echo >>ended; sleep 0.01; echo >&3) & echo >>started
+        done";
     let mut job = Job::start("sh", "run", line, "echo >&3");
+    // All of this can take minutes on a busy machine, so only each step has a timeout.
+    for (file, workers) in [("started", 500), ("ended", 100)] {
+        for count in 1..=workers {
+            let has_come = eventually(TIMEOUT, || job.files.read(file).len() >= count);
+            assert!(has_come, "worker {count} has not {file}");
+        }
+    }
     let ended = |job: &Job| job.files.read("ended").len();
-    assert!(eventually(TIMEOUT, || ended(&job) >= 100));
     let before = ended(&job);
     job.run.signal(Signal::TERM);
     job.run.wait();
