@@ -47,6 +47,7 @@ impl TokioStream {
 
     /// Reads data that the stuck runtime has not noticed. The watchdog repeats this until it comes.
     #[cold]
+    #[inline(never)]
     fn read_while_stuck(&mut self, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         match self.try_read(bytes) {
             Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => Poll::Pending,
@@ -71,12 +72,16 @@ impl Stream for TokioStream {
             #[cfg(unix)]
             TokioSocket::Unix(stream) => Pin::new(stream).poll_read(cx, &mut buf),
         };
-        // An error that is not the system's says that the runtime has ended.
-        let has_ended = matches!(&read, Poll::Ready(Err(it)) if it.raw_os_error().is_none());
-        if (read.is_pending() || has_ended) && is_standing_in() {
-            return self.read_while_stuck(bytes);
+        match read {
+            Poll::Ready(Ok(())) => Poll::Ready(Ok(buf.filled().len())),
+            Poll::Pending if is_standing_in() => self.read_while_stuck(bytes),
+            Poll::Pending => Poll::Pending,
+            // An error that is not the system's says that the runtime has ended.
+            Poll::Ready(Err(error)) if error.raw_os_error().is_none() && is_standing_in() => {
+                self.read_while_stuck(bytes)
+            }
+            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
         }
-        read.map_ok(|()| buf.filled().len())
     }
 
     fn wakes_most_recent_reader(&self) -> bool {

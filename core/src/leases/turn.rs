@@ -88,25 +88,25 @@ impl Turn {
 }
 
 impl LeaseTable {
-    /// Call this when a request leaves a local queue without a successor.
+    /// Call this when a holder leaves a local queue without a successor.
     pub(super) fn note_last_holder(&mut self, now: Tick, index: u32) {
         let slot = &self.slots[index as usize];
-        if slot.state.is_held() && !slot.lease.state().is_held() && !slot.lease.is_fair() {
-            let has_worked = slot
-                .lease
-                .granted_at()
-                .is_some_and(|at| at + MIN_WORK <= now);
-            if has_worked || slot.last_seen.is_some() {
-                let id = self.id(index);
-                let [a, b, c, _] = self.last_holders;
-                self.last_holders = [Some(LastHolder { id, has_worked }), a, b, c];
-            }
+        let granted_at = slot.lease.granted_at();
+        let has_worked = granted_at.is_some_and(|at| at + MIN_WORK <= now);
+        if (has_worked || slot.last_seen.is_some()) && !slot.lease.is_fair() {
+            let id = self.id(index);
+            let [a, b, c, _] = self.last_holders;
+            self.last_holders = [Some(LastHolder { id, has_worked }), a, b, c];
         }
     }
 
     /// Starts a new request as if it had been queued behind the holder that is releasing its lock.
     /// Returns `false` if there is none.
     pub(super) fn follow_last_holder(&mut self, now: Tick, index: u32) -> bool {
+        // The only request of its table has nobody to follow.
+        if self.len() == 1 {
+            return false;
+        }
         let key = &self.slots[index as usize].key;
         let with_key =
             |last: &LastHolder| Some((*last, self.slot(last.id).filter(|it| it.key == *key)?));

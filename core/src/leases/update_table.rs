@@ -292,7 +292,11 @@ impl LeaseTable {
                 None
             }
             State::Releasing | State::Lost | State::CleaningUp | State::Done => {
-                self.advance_local_queue(now, index)
+                let promoted = self.advance_local_queue(now, index);
+                if was_held && promoted.is_none() {
+                    self.note_last_holder(now, index);
+                }
+                promoted
             }
             _ => None,
         }
@@ -301,10 +305,7 @@ impl LeaseTable {
     /// Removes a lease from the local queue. If the lease was at the front, starts the next request
     /// and returns that request's index.
     fn advance_local_queue(&mut self, now: Tick, index: u32) -> Option<u32> {
-        let Some(promoted) = self.queues.remove_from_queue(&mut self.slots, index) else {
-            self.note_last_holder(now, index);
-            return None;
-        };
+        let promoted = self.queues.remove_from_queue(&mut self.slots, index)?;
         // The next request in the queue may time out before the store replies. Copy the last known
         // holder of the lock to that request, so that its `TimedOut` event can still name a holder.
         self.copy_last_holder_and_error(now, index, promoted);

@@ -32,7 +32,7 @@ use crate::commands::confirm::{build_wait_command, has_replica, is_demoted, pars
 use crate::commands::{Exchange, HeldWrite};
 use crate::connection::{Connection, Response};
 use crate::error::{ConnectionFault, Failure};
-use crate::leases::LeaseTable;
+use crate::leases::{LeaseTable, Op};
 use crate::queries::QueryId;
 use crate::replicas::{Demand, Replicas};
 use crate::resp::{Arg, Value, encode_to};
@@ -171,16 +171,20 @@ impl Confirmer {
         leases: &LeaseTable,
         exchange: &Exchange,
     ) -> bool {
-        let op = &exchange.op;
         if let Some((ms, _)) = &mut self.tolerance {
-            *ms = leases.tolerated_block_ms_of(op.id).min(*ms);
+            *ms = leases.tolerated_block_ms_of(exchange.op.id).min(*ms);
         }
-        if !self.concerns(exchange) {
-            return false;
+        let is_concerned = self.concerns(exchange);
+        if is_concerned {
+            self.take_over(out, leases, &exchange.op);
         }
+        is_concerned
+    }
+
+    #[inline(never)] // Inlining would slow down the writes that need no replica.
+    fn take_over(&mut self, out: &mut Connection<RequestTag>, leases: &LeaseTable, op: &Op) {
         leases.key(op.id).clone_into(&mut self.last_key);
         self.prepare(leases.now(), out, op.replicas, leases.reply_timeout(op));
-        true
     }
 
     fn prepare_query(

@@ -4,7 +4,6 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tenure_core::internal::has_waited;
 use tenure_core::leases::LeaseId;
 use tenure_core::time::Tick;
 
@@ -23,12 +22,10 @@ impl<M: Backend, R: Runtime> ClientState<M, R> {
 
     /// Remembers a grant that came after a wait, because others probably wait too. A lock that was
     /// free when it was requested stays with its caller for longer.
-    #[inline]
-    pub(super) fn note_grant(&mut self, now: Tick, id: LeaseId) {
-        if has_waited(self.backend.leases(), id) {
-            self.forget_received_grants();
-            self.contested_grants.push_back((now + CONTESTED_LIMIT, id));
-        }
+    #[inline(never)] // Inlining would slow down locks without waiters.
+    pub(super) fn note_contested_grant(&mut self, now: Tick, id: LeaseId) {
+        self.forget_received_grants();
+        self.contested_grants.push_back((now + CONTESTED_LIMIT, id));
     }
 
     /// Returns when to call [`check_contested_grants`](Self::check_contested_grants).
