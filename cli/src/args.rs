@@ -129,18 +129,15 @@ impl Args {
 
     /// Parses the command line. The first argument is the name of this program.
     pub(crate) fn from_command_line(arguments: &[OsString]) -> Result<Args, clap::Error> {
-        if is_lock_name_missing(arguments) {
-            return Err(missing_name_error(&arguments[1]));
-        }
-        Args::parse_arguments(arguments)
-    }
-
-    fn parse_arguments(arguments: &[OsString]) -> Result<Args, clap::Error> {
+        // Building the definition is a noticeable part of a short run, so both parses share it.
         let mut definition = if arguments.get(1).is_some_and(|word| word == "help") {
             Args::definition_with_headings()
         } else {
             Args::definition()
         };
+        if is_lock_name_missing(&mut definition, arguments) {
+            return Err(missing_name_error(&arguments[1]));
+        }
         let matches = definition.try_get_matches_from_mut(arguments)?;
         let conflict = error_for_unsupported_lead_option(&matches);
         if let Some(text) = conflict.or_else(|| error_for_once_options(&matches)) {
@@ -197,14 +194,14 @@ impl Args {
 
 /// Returns whether a subcommand has no lock name before the first `--`. Without this check,
 /// `tenure run -- make test` would run the command `test` under the lock `make`.
-fn is_lock_name_missing(arguments: &[OsString]) -> bool {
+fn is_lock_name_missing(definition: &mut Command, arguments: &[OsString]) -> bool {
     if !takes_a_command(arguments) {
         return false;
     }
     let Some(dashes_at) = arguments.iter().position(|argument| argument == "--") else {
         return false;
     };
-    let Err(error) = Args::parse_arguments(&arguments[..dashes_at]) else {
+    let Err(error) = definition.try_get_matches_from_mut(&arguments[..dashes_at]) else {
         return false;
     };
     let missing_arguments = error.get(ContextKind::InvalidArg);
