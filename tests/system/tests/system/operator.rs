@@ -1,11 +1,14 @@
 //! Tests of `inspect`, `list`, `force_release` and the server checks, on real servers.
 
 use std::assert_matches;
+use std::env;
+use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
+use tenure_client::telemetry::Tracing;
 use tenure_client::{
-    Cause, ConnectionFault, Error, Failure as ClientFailure, LockOptions, Reason, UnsuitableServer,
-    Warning,
+    Cause, Config, ConnectionFault, Error, Event, Failure as ClientFailure, LockOptions, Observer,
+    Reason, UnsuitableServer, Warning,
 };
 use tenure_support::out_of_time;
 use tenure_support::{
@@ -285,6 +288,39 @@ fn operator_commands_work_over_resp2() -> Outcome {
         let strict = TestClient::start(&server.url(), |config| config.strict_server())?;
         let refused = strict.wait(strict.locks().acquire("n"))?.map(drop);
         assert_matches!(refused, Err(Error::Misconfigured(_)));
+    }
+    Ok(())
+}
+
+#[test]
+fn risk_of_eviction_reaches_standard_error_unless_an_observer_logs() -> Outcome {
+    const STORE: &str = "TENURE_TEST_STORE";
+    const TRACES: &str = "TENURE_TEST_TRACES";
+    struct Silent;
+    impl Observer for Silent {
+        fn event(&self, _: &Event<'_>) {}
+    }
+    if let Ok(url) = env::var(STORE) {
+        let mut config = Config::from_url(&url)?.observe(Silent);
+        if env::var(TRACES)? == "true" {
+            config = config.observe(Tracing);
+        }
+        let locks = tenure_blocking::connect_config(&config)?;
+        let request = locks.request("job").at_most_once();
+        request.once(HOUR, |_| Ok::<_, Error>(()))?;
+        return Ok(());
+    }
+
+    let cache = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lfu"];
+    for traces in [false, true] {
+        let server = Server::start(ServerVersion::selected()[0], &cache)?;
+        let output = Command::new(env::current_exe()?)
+            .arg("risk_of_eviction_reaches_standard_error")
+            .envs([(STORE, server.url()), (TRACES, traces.to_string())])
+            .output()?;
+        assert!(output.status.success(), "{output:?}");
+        let printed = String::from_utf8(output.stderr)?;
+        assert_eq!(printed.contains("evicts keys"), !traces, "{printed}");
     }
     Ok(())
 }
