@@ -94,6 +94,26 @@ fn stall_that_outlasts_a_lease_is_printed() {
     );
 }
 
+#[cfg(unix)]
+#[tokio::test(start_paused = true)]
+async fn failures_stop_no_schedule_if_nobody_reads_the_pipe() {
+    use std::io::Write as _;
+    use std::os::{fd::OwnedFd, unix::net::UnixStream};
+
+    if let Some(config) = config_of_child() {
+        return fail_in_tasks(&tenure_tokio::memory_config(&config).unwrap()).await;
+    }
+    let (mut full, _unread) = UnixStream::pair().unwrap();
+    full.set_nonblocking(true).unwrap();
+    while full.write(&[0]).is_ok() {}
+    full.set_nonblocking(false).unwrap();
+    let mut child = child("nobody_reads_the_pipe", false);
+    let child = child.stdout(Stdio::null()).stderr(OwnedFd::from(full));
+    let mut child = child.spawn().unwrap();
+    tenure_support::wait_until("the child ends", || child.try_wait().unwrap().is_some());
+    assert!(child.wait().unwrap().success());
+}
+
 #[tokio::test(start_paused = true)]
 async fn errors_of_lead_and_schedule_reach_standard_error_unless_an_observer_logs() {
     if let Some(config) = config_of_child() {
