@@ -72,7 +72,7 @@ pub(crate) fn insert_sql(call: &InTransaction, path: &Tenant, value: &impl Value
     let now = write_time!();
     format!(
         "insert into tenure_results as stored (key, value, until_us) values ({key}, {record}, {now} + {keep_us} + (case
-          when not {HAS_GATE} then 'Tenure: the work of commit_once has ended its transaction. If it has committed, a retry repeats it'
+          when not {HAS_GATE} then 'Tenure: the work of commit_once has ended its transaction or reset its settings. If it has committed, a retry repeats it'
           when not {has_path} then 'Tenure: the work of commit_once has changed its search path, and is undone. To select a tenant, use once'
           else '0' end)::int8)
         on conflict (key) do update set value = excluded.value, until_us = excluded.until_us + (case

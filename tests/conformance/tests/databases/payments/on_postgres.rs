@@ -60,7 +60,11 @@ fn rule_s25_one_call_stores_no_record_for_work_that_has_left_its_transaction_or_
     on_postgres(&[Form::OneCall], async |case| {
         let replica = case.replica(1).await;
         let path = "select set_config('search_path', 'public, ' || current_schema(), true)";
-        for (ending, cause) in [("rollback", "ended its transaction"), (path, "search path")] {
+        for (ending, cause) in [
+            ("rollback", "ended its transaction"),
+            ("reset all", "reset its settings"),
+            (path, "search path"),
+        ] {
             let sql = format!("insert into payments values ('lost'); {ending}");
             let answer = replica.run("a", sql, quick()).await;
             assert!(answer.text.contains(cause), "{answer:?}");
