@@ -417,7 +417,7 @@ fn stop_does_not_stand_behind_the_exits_of_workers() {
         for i in $(seq 500); do
             (head -c 1 <&3 >/dev/null; echo >>ended; sleep 0.01; echo >&3) & echo >>started
         done";
-    let mut job = Job::start("sh", "run", line, "echo >&3");
+    let mut job = Job::start("sh", "run --wait-for-work=1h", line, "echo >&3");
     // All of this can take minutes on a busy machine, so only each step has a timeout.
     for (file, workers) in [("started", 500), ("ended", 100)] {
         for count in 1..=workers {
