@@ -78,7 +78,7 @@ pub trait Observer: Send + Sync {
     ///
     /// Unless an observer does, the client writes three things to standard error: the errors of
     /// `lead` and `schedule`, the risk that the server evicts the records of `at_most_once`, and a
-    /// stall that outlasts a lease. On Unix, a line is left out if standard error is a pipe that
+    /// stall that outlasts a lease. On Unix, it gives up on a line if standard error is a pipe that
     /// stays full for a second.
     fn logs(&self) -> bool {
         false

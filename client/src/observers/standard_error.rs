@@ -6,30 +6,35 @@ use std::sync::Arc;
 
 use super::observer::{Observer, call_each};
 
+/// So much fits into a pipe that has room.
+const PIPE_PAGE: usize = 4096;
+
 pub(crate) fn is_logged(observers: &[Arc<dyn Observer>]) -> bool {
     let mut is_logged = false;
     call_each(observers, |it| is_logged |= it.logs());
     is_logged
 }
 
-/// Leaves the line out if standard error stays full for a second. A pipe that nobody reads would
-/// otherwise stop a schedule for ever.
+/// Gives up if standard error stays full. A pipe that nobody reads would otherwise stop a schedule
+/// for ever.
 pub(crate) fn print_line(text: &str) {
-    #[cfg(all(unix, feature = "system"))]
-    {
-        use rustix::event::{PollFd, PollFlags, Timespec, poll};
-        let (pipe, second) = (
-            stderr(),
-            Timespec {
-                tv_sec: 1,
-                tv_nsec: 0,
-            },
-        );
-        if poll(&mut [PollFd::new(&pipe, PollFlags::OUT)], Some(&second)) == Ok(0) {
-            return;
-        }
-    }
     let line = format!("tenure: {}\n", text.replace(char::is_control, " "));
-    // `eprintln!` would panic on a closed pipe.
-    let _ = stderr().write_all(line.as_bytes());
+    let pieces = line.as_bytes().chunks(PIPE_PAGE);
+    for piece in pieces.take_while(|_| has_room_within_a_second()) {
+        // `eprintln!` would panic on a closed pipe.
+        let _ = stderr().write_all(piece);
+    }
+}
+
+fn has_room_within_a_second() -> bool {
+    cfg_select! {
+        all(unix, feature = "system") => {
+            use rustix::event::{PollFd, PollFlags, Timespec, poll};
+            let second = Timespec { tv_sec: 1, tv_nsec: 0 };
+            let ready = poll(&mut [PollFd::new(&stderr(), PollFlags::OUT)], Some(&second));
+            // A signal interrupts only a poll that has found no room.
+            !matches!(ready, Ok(0) | Err(rustix::io::Errno::INTR))
+        }
+        _ => true,
+    }
 }

@@ -97,18 +97,15 @@ fn stall_that_outlasts_a_lease_is_printed() {
 #[cfg(unix)]
 #[tokio::test(start_paused = true)]
 async fn failures_stop_no_schedule_if_nobody_reads_the_pipe() {
-    use std::io::Write as _;
-    use std::os::{fd::OwnedFd, unix::net::UnixStream};
-
     if let Some(config) = config_of_child() {
-        return fail_in_tasks(&tenure_tokio::memory_config(&config).unwrap()).await;
+        let locks = tenure_tokio::memory_config(&config).unwrap();
+        let fill_pipe = async |_| Err::<(), Failure>("x".repeat(1 << 21).into());
+        let led = locks.lock("a").lead(pending::<()>(), fill_pipe).await;
+        assert!(led.is_err());
+        return fail_in_tasks(&locks).await;
     }
-    let (mut full, _unread) = UnixStream::pair().unwrap();
-    full.set_nonblocking(true).unwrap();
-    while full.write(&[0]).is_ok() {}
-    full.set_nonblocking(false).unwrap();
     let mut child = child("nobody_reads_the_pipe", false);
-    let child = child.stdout(Stdio::null()).stderr(OwnedFd::from(full));
+    let child = child.stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = child.spawn().unwrap();
     tenure_support::wait_until("the child ends", || child.try_wait().unwrap().is_some());
     assert!(child.wait().unwrap().success());
