@@ -31,6 +31,8 @@ pub(super) struct DataWindow {
     /// The shortest reply timeout on this connection, when the last burst began.
     timeout: Duration,
     is_in_burst: bool,
+    /// Whether a reply of this burst has taken too long.
+    has_overshot: bool,
 }
 
 /// What a step has taken of its window.
@@ -51,6 +53,7 @@ impl Default for DataWindow {
             shortest_round_trip: Duration::MAX,
             timeout: Duration::ZERO,
             is_in_burst: false,
+            has_overshot: false,
         }
     }
 }
@@ -110,10 +113,13 @@ impl DataWindow {
         let fitting = window_size(carried * allowed.as_micros() / round_trip.as_micros().max(1));
         if round_trip > allowed {
             self.size = fitting.min(self.size);
+            self.has_overshot = true;
         } else if !self.waiting.is_empty() {
             // Only whole steps fit, so a window of a few large ones could otherwise never grow.
+            // But a lone step never queues, however slow the link is.
             let has_not_queued = round_trip <= self.shortest_round_trip * 9 / 8;
-            let fitting = fitting + if has_not_queued { room.len } else { 0 };
+            let may_try_more = has_not_queued && !self.has_overshot;
+            let fitting = fitting + if may_try_more { room.len } else { 0 };
             // A link with a rate limit lets the first bytes through at full speed.
             self.size = fitting.clamp(self.size, self.size + 3 * room.len);
         }
@@ -121,7 +127,7 @@ impl DataWindow {
 
     /// What the link has shown holds only for the same timeout.
     fn begin_burst(&mut self, timeout: Duration) {
-        self.is_in_burst = true;
+        (self.is_in_burst, self.has_overshot) = (true, false);
         if core::mem::replace(&mut self.timeout, timeout) != timeout {
             self.size = window_size(timeout.as_millis() * BYTES_PER_MS).max(MIN_SIZE);
         }
@@ -147,6 +153,8 @@ fn window_size(bytes: u128) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use alloc::vec::Vec;
+
     use super::*;
 
     /// Sends 1,000 writes of this length over a link. Returns the whole time and the longest round trip, in
@@ -161,29 +169,30 @@ mod tests {
         bytes_per_ms: u64,
         latency_ms: u64,
     ) -> (u64, u64) {
-        burst_with_timeout(window, len, bytes_per_ms, latency_ms, 270)
+        let (whole_ms, trips_ms) = round_trips(window, len, bytes_per_ms, latency_ms, 270);
+        (whole_ms, trips_ms.into_iter().max().unwrap())
     }
 
-    fn burst_with_timeout(
+    fn round_trips(
         window: &mut DataWindow,
         len: usize,
         bytes_per_ms: u64,
         latency_ms: u64,
         timeout_ms: u64,
-    ) -> (u64, u64) {
+    ) -> (u64, Vec<u64>) {
         let timeout = || Duration::from_millis(timeout_ms);
         let enter = |number| window.enter(QueryId(number), Some(len), timeout);
         let mut sent = VecDeque::from_iter((0..1_000).filter_map(enter).map(|room| (0, room)));
-        let (mut link_free_us, mut now_us, mut longest_us) = (0, 0, 0);
+        let (mut link_free_us, mut now_us, mut trips_ms) = (0, 0, Vec::new());
         while let Some((sent_us, room)) = sent.pop_front() {
             link_free_us = link_free_us.max(sent_us) + len as u64 * 1_000 / bytes_per_ms;
             now_us = link_free_us + latency_ms * 1_000;
-            longest_us = longest_us.max(now_us - sent_us);
+            trips_ms.push((now_us - sent_us) / 1_000);
             window.leave(room, Some((Duration::from_micros(now_us - sent_us), len)));
             sent.extend(core::iter::from_fn(|| window.next()).map(|(_, room)| (now_us, room)));
         }
         assert!(window.is_idle());
-        (now_us / 1_000, longest_us / 1_000)
+        (now_us / 1_000, trips_ms)
     }
 
     #[test]
@@ -213,8 +222,7 @@ mod tests {
     #[test]
     fn window_grows_even_if_a_round_trip_takes_half_of_the_timeout() {
         for len in [MAX_WRITE_SIZE / 2 + 700, MAX_WRITE_SIZE + 700] {
-            let (whole_ms, _) =
-                burst_with_timeout(&mut DataWindow::default(), len, 1 << 20, 50, 90);
+            let (whole_ms, _) = round_trips(&mut DataWindow::default(), len, 1 << 20, 50, 90);
             assert!(whole_ms < 17 * 50, "{whole_ms}");
         }
     }
@@ -235,6 +243,17 @@ mod tests {
             whole_ms < 7_500 && longest_ms < 220,
             "{whole_ms} {longest_ms}"
         );
+    }
+
+    #[test]
+    fn link_that_carries_one_large_write_in_time_is_not_tried_with_two_again() {
+        for (bytes_per_ms, latency_ms, timeout_ms) in [(100, 10, 270), (250, 20, 90)] {
+            let window = &mut DataWindow::default();
+            let (_, trips_ms) =
+                round_trips(window, MAX_WRITE_SIZE, bytes_per_ms, latency_ms, timeout_ms);
+            let late = trips_ms.iter().filter(|it| **it > timeout_ms).count();
+            assert!(late < 5, "{late}");
+        }
     }
 
     #[test]
