@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use tenure_support::{clean_command, wait_until};
+use tenure_support::{assert_in_time, clean_command, wait_until};
 
 use crate::harness::{MarkerFiles, Run, SqliteFile, Store as _, processes};
 use crate::terminal::{TENURE, TerminalProgram};
@@ -123,51 +123,62 @@ fn interactive_job_goes_on_after_ctrl_c_under_python() {
     assert_eq!(store.remaining_lease("a"), None);
 }
 
+/// Runs `job` once at a terminal, below a leader of the session with this script, and hangs up.
+/// Returns whether the job counts as done.
+fn is_done_after_a_hang_up(leader: &str, job: &str, may_finish: bool) -> bool {
+    let (store, files) = (SqliteFile::new(), MarkerFiles::new());
+    let controller =
+        openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
+    grantpt(&controller)
+        .and_then(|()| unlockpt(&controller))
+        .unwrap();
+    let path = ptsname(&controller, Vec::new())
+        .unwrap()
+        .into_string()
+        .unwrap();
+    let mut command = clean_command("setsid");
+    command.args(["--ctty", "sh", "-c", leader, "sh"]);
+    command.args([TENURE, "run", "a", "--once=1h", "--", "sh", "-c", job]);
+    command
+        .env("TENURE_STORE", store.url())
+        .current_dir(files.path(""));
+    let terminal = File::options().read(true).write(true).open(path).unwrap();
+    let run = Run::start_session_with_input(command, terminal.into());
+    files.wait_for("began");
+
+    drop(controller);
+    if may_finish {
+        files.write("go", "");
+    }
+    wait_until("the run ends", || processes(run.session()).is_empty());
+    let (status, has_run) = crate::once::run(&store, "a --once=1h");
+    assert_eq!(status, 0);
+    !has_run
+}
+
 #[test]
 fn job_that_a_hang_up_cuts_short_is_not_done_but_one_that_ignores_or_misses_it_is() {
-    // The job gets HUP only if the leader of the session exits.
-    let leader = |trap| ["sh", "-c", trap, "sh"];
-    let (exits, stays) = (leader("\"$@\"; :"), leader("trap : HUP; \"$@\"; :"));
+    // The job gets HUP only if the leader of the session is `tenure`, or exits.
     for (leader, trap, is_done) in [
-        (&[][..], "'exit 0'", false),
-        (&[], "''", true),
-        (&exits, "'exit 0'", false),
-        (&stays, "'exit 0'", true),
+        (r#"exec "$@""#, "'exit 0'", false),
+        (r#"exec "$@""#, "''", true),
+        (r#""$@"; :"#, "'exit 0'", false),
+        (r#"trap : HUP; "$@"; :"#, "'exit 0'", true),
     ] {
-        let (store, files) = (SqliteFile::new(), MarkerFiles::new());
-        let controller =
-            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
-        grantpt(&controller)
-            .and_then(|()| unlockpt(&controller))
-            .unwrap();
-        let path = ptsname(&controller, Vec::new())
-            .unwrap()
-            .into_string()
-            .unwrap();
         let job = format!("trap {trap} HUP; : >began; until [ -e go ]; do sleep 0.02; done");
-        let mut command = clean_command("setsid");
-        command.arg("--ctty").args(leader).args([
-            TENURE,
-            "run",
-            "a",
-            "--once=1h",
-            "--",
-            "sh",
-            "-c",
-            &job,
-        ]);
-        command
-            .env("TENURE_STORE", store.url())
-            .current_dir(files.path(""));
-        let terminal = File::options().read(true).write(true).open(path).unwrap();
-        let run = Run::start_session_with_input(command, terminal.into());
-        files.wait_for("began");
-
-        drop(controller);
-        if is_done {
-            files.write("go", "");
-        }
-        wait_until("the run ends", || processes(run.session()).is_empty());
-        assert_eq!(crate::once::run(&store, "a --once=1h"), (0, !is_done));
+        assert_eq!(
+            is_done_after_a_hang_up(leader, &job, is_done),
+            is_done,
+            "{leader}, {trap}"
+        );
     }
+}
+
+#[test]
+fn job_whose_input_a_hang_up_ends_before_hup_arrives_is_not_done() {
+    // This leader of the session exits only after the job.
+    let leader = r#"trap 'until [ -e ended ]; do sleep 0.02; done; sleep 0.05; exit' HUP
+        exec 3<&0; "$@" <&3 & wait"#;
+    let job = ": >began; while read line; do :; done; : >ended";
+    assert_in_time!(!is_done_after_a_hang_up(leader, job, false));
 }
