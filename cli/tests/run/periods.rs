@@ -147,20 +147,26 @@ fn dry_run_prints_five_times_in_a_zone_that_the_system_lacks_and_touches_no_stor
     let files = crate::harness::MarkerFiles::new();
     std::fs::copy("/usr/share/zoneinfo/UTC", files.path("UTC")).unwrap();
     let store = format!("--store=sqlite:{}", files.path_string("locks.db"));
-    let options = [
-        "--once-per=30 2 1 1 *",
-        "--time-zone=Asia/Calcutta",
-        "--dry-run",
-    ];
-    let tenure =
-        Tenure::without_store(&[&["schedule", "a", &store], &options[..], &["false"]].concat());
-    let (status, out, err) = crate::once::parts(tenure.env("TZDIR", files.path("")).output());
-    let year = |line: &str| {
-        line.strip_suffix("-01-01T02:30:00+05:30 (Asia/Calcutta)")?
-            .parse()
-            .ok()
-    };
-    let years: Vec<u32> = out.lines().filter_map(year).collect();
-    assert_eq!((status, years.len()), (0, 5), "{out}{err}");
-    assert!(years.array_windows().all(|[a, b]| a + 1 == *b) && !files.has("locks.db"));
+    for (option, variable) in [
+        ("--time-zone=Asia/Calcutta", "UTC"),
+        ("--time-zone=local", "Asia/Calcutta"),
+    ] {
+        let options = ["--once-per=30 2 1 1 *", option, "--dry-run"];
+        let tenure =
+            Tenure::without_store(&[&["schedule", "a", &store], &options[..], &["false"]].concat());
+        let (status, out, err) = crate::once::parts(
+            tenure
+                .env("TZ", variable)
+                .env("TZDIR", files.path(""))
+                .output(),
+        );
+        let year = |line: &str| {
+            line.strip_suffix("-01-01T02:30:00+05:30 (Asia/Calcutta)")?
+                .parse()
+                .ok()
+        };
+        let years: Vec<u32> = out.lines().filter_map(year).collect();
+        assert_eq!((status, years.len()), (0, 5), "{out}{err}");
+        assert!(years.array_windows().all(|[a, b]| a + 1 == *b) && !files.has("locks.db"));
+    }
 }
