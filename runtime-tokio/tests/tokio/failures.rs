@@ -4,11 +4,14 @@ use std::assert_matches;
 use std::future::pending;
 use std::io::{BufRead as _, BufReader, stdin};
 use std::process::{Command, Stdio};
+use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::Duration;
 
 use tenure_client::once::Period;
 use tenure_client::{Config, Error, Event, Locks, Observer};
+use tenure_support::wait::LONG;
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
@@ -85,9 +88,14 @@ fn stall_that_outlasts_a_lease_is_printed() {
     let mut child = child("stall_that_outlasts_a_lease", false);
     let child = child.stdin(Stdio::piped()).stdout(Stdio::null());
     let mut child = child.stderr(Stdio::piped()).spawn().unwrap();
-    let line = BufReader::new(child.stderr.take().unwrap()).lines().next();
+    let (mut printed, (sender, lines)) = (
+        BufReader::new(child.stderr.take().unwrap()).lines(),
+        channel(),
+    );
+    thread::spawn(move || sender.send(printed.next()));
+    let line = lines.recv_timeout(LONG);
     child.wait().unwrap();
-    let line = line.unwrap().unwrap();
+    let line = line.unwrap().unwrap().unwrap();
     assert!(
         line.starts_with("tenure: the runtime has been busy or blocked for 4 s"),
         "{line}"
