@@ -8,6 +8,7 @@ use futures_util::future::try_join_all;
 use tenure_client::Error;
 
 use super::scenarios;
+use crate::backend::NetworkFault;
 use crate::test_context::LONG;
 use crate::{Outcome, TestContext};
 
@@ -40,6 +41,10 @@ async fn rule_s28_every_busy_client_gets_its_turn(test: TestContext) -> Outcome 
 
 async fn rule_s28_loop_that_drops_its_guard_lets_a_rival_in(test: TestContext) -> Outcome {
     let clients = try_join_all(["a", "b"].map(|label| test.client(label))).await?;
+    // Without a delay, a rival would often win by chance.
+    for client in &clients {
+        client.inject_fault(NetworkFault::Slow(Duration::from_millis(10)))?;
+    }
     let (name, grants) = (test.name("n"), [0; 2].map(AtomicU32::new));
     let worker = async |at: usize| {
         // Neither stops before both have had several turns.
