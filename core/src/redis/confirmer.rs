@@ -233,12 +233,13 @@ impl Confirmer {
         has_more: bool,
     ) {
         let reply_timeout = tables.config.reply_timeout;
+        // With a count of zero, the server replies at once how many replicas have the writes.
+        let command = ["WAIT".into(), Arg::Int(0), Arg::Int(1)];
         if self.alarm.rings(now) {
-            self.submit(out, RequestTag::Ping, reply_timeout, &["PING".into()]);
+            // `PING` would need a further permission, or fill the server's log of refusals.
+            self.submit(out, RequestTag::Ping, reply_timeout, &command);
         }
         if core::mem::take(&mut self.is_late_wait_due) {
-            // With a count of zero, the server replies at once how many replicas have the writes.
-            let command = ["WAIT".into(), Arg::Int(0), Arg::Int(1)];
             self.submit(out, RequestTag::LateWait, reply_timeout, &command);
         }
 

@@ -197,12 +197,10 @@ fn released_rights_suffice_behind_sentinels() {
         "{url}?sentinel_username=app&sentinel_password=secret"
     ));
 
-    // Without some of these rights, locks work but are unsafe in a failover. `PING` only wakes a
-    // server whose replica is slow, as in the release, and a refused one does that too.
+    // Without some of these rights, locks work but are unsafe in a failover.
     for server in all.servers().iter().chain(all.sentinels()) {
-        let refusals = server.client().unwrap().ok(&["ACL", "LOG"]).unwrap().text();
-        let mut refused = refusals.split(" object ").skip(1);
-        assert!(refused.all(|it| it.starts_with("ping ")), "{refusals}");
+        let refusals = server.client().unwrap().ok(&["ACL", "LOG"]).unwrap();
+        assert_eq!(refusals.text(), "");
     }
 }
 

@@ -12,6 +12,14 @@ fn count_of(server: &ServerHandle, name: &[u8]) -> usize {
     commands.filter(|it| it.command[0] == name).count()
 }
 
+/// Leaves out `WAIT 0`, which delays nobody.
+fn blocking_waits(server: &ServerHandle) -> usize {
+    let commands = server.executed().into_iter().map(|it| it.command);
+    commands
+        .filter(|it| it[0] == b"WAIT" && it[1] != b"0")
+        .count()
+}
+
 /// A primary with one replica, and a client with its URL.
 struct Site {
     world: World,
@@ -210,10 +218,7 @@ fn replica_that_is_frozen_or_distant_fails_no_short_wait_and_delays_few() {
                 it.world.sleep(ms(100)).await;
             }
             assert!(held.unwrap().is_held());
-            // `WAIT 0` delays nobody.
-            let blocks =
-                |it: &&tenure_sim::Executed| it.command[0] == b"WAIT" && it.command[1] != b"0";
-            assert!((1..40).contains(&it.primary.executed().iter().filter(blocks).count()));
+            assert!((1..40).contains(&blocking_waits(&it.primary)));
         });
     }
 }
@@ -261,7 +266,7 @@ fn one_wait_serves_a_whole_batch() {
             let start = |name| Waiter::start(&it.world, locks.lock(name));
             let waiters = Vec::from_iter(it.names.iter().map(start));
             it.world.sleep(AT_ONCE).await;
-            assert!((1..=3).contains(&count_of(&it.primary, b"WAIT")));
+            assert!((1..=3).contains(&blocking_waits(&it.primary)));
             assert!(waiters.iter().all(|it| it.take().unwrap().is_ok()));
         });
     }
@@ -307,17 +312,17 @@ fn with_a_plain_url_only_records_and_minimum_holds_wait() {
         server.add_replica(ms(5));
         let (_, locks) = connect(&world, "redis://db").await;
         pair(&world, &locks, "n").await;
-        assert_eq!(count_of(&server, b"WAIT"), 0);
+        assert_eq!(blocking_waits(&server), 0);
 
         let lock = locks.lock("n").min_hold(secs(600)).acquire().await;
         lock.unwrap().release().await.unwrap();
-        assert_eq!(count_of(&server, b"WAIT"), 1);
+        assert_eq!(blocking_waits(&server), 1);
 
         // Nobody can be asked, so the record counts after the wait.
         server.freeze_replica(0);
         let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
         assert_eq!(once.await.unwrap().origin, Origin::Ran);
-        assert_eq!(count_of(&server, b"WAIT"), 2);
+        assert_eq!(blocking_waits(&server), 2);
     });
 }
 
@@ -336,7 +341,7 @@ fn rule_s23_record_on_a_server_that_is_demoted_before_its_wait_does_not_count() 
         });
         let once = locks.once("pay", LEASE, async |_| Ok::<_, Error>(1u32));
         assert_eq!(once.await.unwrap().origin, Origin::RanNotStored);
-        assert_eq!(count_of(&server, b"WAIT"), 1);
+        assert_eq!(blocking_waits(&server), 1);
     });
 }
 
@@ -384,10 +389,20 @@ fn near_replica_costs_no_further_command_however_far_the_client_is() {
             for name in &it.names[..20] {
                 pair(&it.world, &locks, name).await;
             }
-            let counts = [b"WAIT", b"PING"].map(|name| count_of(&it.primary, name));
-            assert_eq!(counts, [20, 0]);
+            assert_eq!(count_of(&it.primary, b"WAIT"), 20);
         });
     }
+}
+
+/// A command that an ACL refuses would wake the server too, but would fill its log.
+#[test]
+fn server_with_a_slow_replica_is_woken_without_a_further_permission() {
+    on_both(ms(10), |it| async move {
+        let (_, locks) = it.connect("").await;
+        pair(&it.world, &locks, &it.names[0]).await;
+        assert!(count_of(&it.primary, b"WAIT") > blocking_waits(&it.primary));
+        assert_eq!(count_of(&it.primary, b"PING"), 0);
+    });
 }
 
 #[test]
