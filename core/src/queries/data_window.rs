@@ -31,8 +31,9 @@ pub(super) struct DataWindow {
     /// The shortest reply timeout on this connection, when the last burst began.
     timeout: Duration,
     is_in_burst: bool,
-    /// Whether a reply of this burst has taken too long.
-    has_overshot: bool,
+    /// How often the replies of this burst have begun to take too long. Once can be chance.
+    overshoots: u8,
+    is_overshooting: bool,
 }
 
 /// What a step has taken of its window.
@@ -53,7 +54,8 @@ impl Default for DataWindow {
             shortest_round_trip: Duration::MAX,
             timeout: Duration::ZERO,
             is_in_burst: false,
-            has_overshot: false,
+            overshoots: 0,
+            is_overshooting: false,
         }
     }
 }
@@ -111,14 +113,15 @@ impl DataWindow {
         let allowed = self.shortest_round_trip / 2 + self.timeout / 2;
         let carried = room.total_len as u128 * len.min(room.len) as u128 / room.len as u128;
         let fitting = window_size(carried * allowed.as_micros() / round_trip.as_micros().max(1));
-        if round_trip > allowed {
+        let was_overshooting = core::mem::replace(&mut self.is_overshooting, round_trip > allowed);
+        if self.is_overshooting {
             self.size = fitting.min(self.size);
-            self.has_overshot = true;
+            self.overshoots = self.overshoots.saturating_add((!was_overshooting).into());
         } else if !self.waiting.is_empty() {
             // Only whole steps fit, so a window of a few large ones could otherwise never grow.
             // But a lone step never queues, however slow the link is.
             let has_not_queued = round_trip <= self.shortest_round_trip * 9 / 8;
-            let may_try_more = has_not_queued && !self.has_overshot;
+            let may_try_more = has_not_queued && self.overshoots < 2;
             let fitting = fitting + if may_try_more { room.len } else { 0 };
             // A link with a rate limit lets the first bytes through at full speed.
             self.size = fitting.clamp(self.size, self.size + 3 * room.len);
@@ -127,7 +130,7 @@ impl DataWindow {
 
     /// What the link has shown holds only for the same timeout.
     fn begin_burst(&mut self, timeout: Duration) {
-        (self.is_in_burst, self.has_overshot) = (true, false);
+        (self.is_in_burst, self.overshoots) = (true, 0);
         if core::mem::replace(&mut self.timeout, timeout) != timeout {
             self.size = window_size(timeout.as_millis() * BYTES_PER_MS).max(MIN_SIZE);
         }
@@ -169,7 +172,7 @@ mod tests {
         bytes_per_ms: u64,
         latency_ms: u64,
     ) -> (u64, u64) {
-        let (whole_ms, trips_ms) = round_trips(window, len, bytes_per_ms, latency_ms, 270);
+        let (whole_ms, trips_ms) = round_trips(window, len, bytes_per_ms, |_| latency_ms, 270);
         (whole_ms, trips_ms.into_iter().max().unwrap())
     }
 
@@ -177,7 +180,7 @@ mod tests {
         window: &mut DataWindow,
         len: usize,
         bytes_per_ms: u64,
-        latency_ms: u64,
+        latency_ms_of_reply: impl Fn(usize) -> u64,
         timeout_ms: u64,
     ) -> (u64, Vec<u64>) {
         let timeout = || Duration::from_millis(timeout_ms);
@@ -186,7 +189,7 @@ mod tests {
         let (mut link_free_us, mut now_us, mut trips_ms) = (0, 0, Vec::new());
         while let Some((sent_us, room)) = sent.pop_front() {
             link_free_us = link_free_us.max(sent_us) + len as u64 * 1_000 / bytes_per_ms;
-            now_us = link_free_us + latency_ms * 1_000;
+            now_us = now_us.max(link_free_us + latency_ms_of_reply(trips_ms.len()) * 1_000);
             trips_ms.push((now_us - sent_us) / 1_000);
             window.leave(room, Some((Duration::from_micros(now_us - sent_us), len)));
             sent.extend(core::iter::from_fn(|| window.next()).map(|(_, room)| (now_us, room)));
@@ -222,8 +225,18 @@ mod tests {
     #[test]
     fn window_grows_even_if_a_round_trip_takes_half_of_the_timeout() {
         for len in [MAX_WRITE_SIZE / 2 + 700, MAX_WRITE_SIZE + 700] {
-            let (whole_ms, _) = round_trips(&mut DataWindow::default(), len, 1 << 20, 50, 90);
+            let (whole_ms, _) = round_trips(&mut DataWindow::default(), len, 1 << 20, |_| 50, 90);
             assert!(whole_ms < 17 * 50, "{whole_ms}");
+        }
+    }
+
+    #[test]
+    fn one_late_reply_does_not_keep_the_window_small() {
+        for late in 0..12 {
+            let (window, len) = (&mut DataWindow::default(), MAX_WRITE_SIZE + 700);
+            let latency_ms = |reply| if reply == late { 75 } else { 50 };
+            let (whole_ms, _) = round_trips(window, len, 1 << 20, latency_ms, 90);
+            assert!(whole_ms < 30 * 50, "reply {late}: {whole_ms}");
         }
     }
 
@@ -246,13 +259,19 @@ mod tests {
     }
 
     #[test]
-    fn link_that_carries_one_large_write_in_time_is_not_tried_with_two_again() {
+    fn link_that_carries_one_large_write_in_time_is_not_tried_with_two_for_ever() {
         for (bytes_per_ms, latency_ms, timeout_ms) in [(100, 10, 270), (250, 20, 90)] {
             let window = &mut DataWindow::default();
-            let (_, trips_ms) =
-                round_trips(window, MAX_WRITE_SIZE, bytes_per_ms, latency_ms, timeout_ms);
+            let (_, trips_ms) = round_trips(
+                window,
+                MAX_WRITE_SIZE,
+                bytes_per_ms,
+                |_| latency_ms,
+                timeout_ms,
+            );
             let late = trips_ms.iter().filter(|it| **it > timeout_ms).count();
-            assert!(late < 5, "{late}");
+            // Otherwise every second one of the 1,000 would be late.
+            assert!(late < 10, "{late}");
         }
     }
 
