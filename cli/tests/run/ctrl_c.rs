@@ -176,9 +176,13 @@ fn job_that_a_hang_up_cuts_short_is_not_done_but_one_that_ignores_or_misses_it_i
 
 #[test]
 fn job_whose_input_a_hang_up_ends_before_hup_arrives_is_not_done() {
-    // This leader of the session exits only after the job.
-    let leader = r#"trap 'until [ -e ended ]; do sleep 0.02; done; sleep 0.05; exit' HUP
-        exec 3<&0; "$@" <&3 & wait"#;
-    let job = ": >began; while read line; do :; done; : >ended";
-    assert_in_time!(!is_done_after_a_hang_up(leader, job, false));
+    // The leader of the session exits or passes HUP on, but only after the job has ended.
+    for reaction in ["exit", "kill -HUP $!; wait"] {
+        let leader = format!(
+            r#"trap 'until [ -e ended ]; do sleep 0.02; done; sleep 0.05; {reaction}' HUP
+            exec 3<&0; "$@" <&3 & wait"#
+        );
+        let job = ": >began; while read line; do :; done; : >ended";
+        assert_in_time!(!is_done_after_a_hang_up(&leader, job, false), "{reaction}");
+    }
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread;
@@ -32,6 +33,7 @@ const TERMINAL_SIGNALS: [i32; 2] = [SIGTTIN, SIGTTOU];
 const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
 
 static SHUTDOWN: OnceLock<i32> = OnceLock::new();
+static HUP_COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// Notes a Ctrl-C that only the command has got. It ends a schedule, and later reaches the caller.
 pub(super) fn note_ctrl_c() {
@@ -42,6 +44,11 @@ pub(super) fn note_ctrl_c() {
 /// Returns the first TERM or INT that has arrived, even if its event was handled long ago.
 pub(super) fn received_shutdown() -> Option<i32> {
     SHUTDOWN.get().copied()
+}
+
+/// Returns how often HUP has arrived, even if its event is not handled yet.
+pub(super) fn hup_count() -> u32 {
+    HUP_COUNT.load(Ordering::Relaxed)
 }
 
 /// Returns whether a signal concerns only job control or a child, and so interrupts nothing.
@@ -82,6 +89,8 @@ pub(super) fn spawn_signal_thread(
                 }
                 if matches!(signal, SIGTERM | SIGINT) {
                     let _ = SHUTDOWN.set(signal);
+                } else if signal == SIGHUP {
+                    HUP_COUNT.fetch_add(1, Ordering::Relaxed);
                 }
                 let sender = sender.lock().unwrap_or_else(PoisonError::into_inner);
                 if sender.send(RunEvent::Signal(signal)).is_err() {

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use signal_hook::consts::SIGHUP;
 
 use super::RunningCommand;
-use crate::commands::run::command;
 use crate::commands::run::terminal::Terminal;
 use crate::commands::run::tree::heeds_hup;
+use crate::commands::run::{command, signals};
 
 /// The foreground group gets HUP only when the leader of the session exits. A command that reads
 /// from the terminal finds the end of its input earlier, and can exit before that.
@@ -21,8 +21,12 @@ impl RunningCommand<'_> {
         if !self.terminal.as_ref().is_some_and(Terminal::has_hung_up) || !heeds_hup(self.command) {
             return false;
         }
-        let has_got_hup =
-            || self.sent_signals.contains(&SIGHUP) || self.guard_process.has_got(SIGHUP);
+        let hups_before = signals::hup_count();
+        let has_got_hup = || {
+            self.sent_signals.contains(&SIGHUP)
+                || signals::hup_count() != hups_before
+                || self.guard_process.has_got(SIGHUP)
+        };
         let may_precede_hup = self.supervisor.args.records_success()
             && (self.terminal.as_ref()).is_some_and(Terminal::is_given_to_command)
             && command::peek_at_end(self.command).is_some_and(|it| it.exit_status() == Some(0));
