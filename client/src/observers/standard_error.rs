@@ -19,21 +19,32 @@ pub(crate) fn is_logged(observers: &[Arc<dyn Observer>]) -> bool {
 /// for ever.
 pub(crate) fn print_line(text: &str) {
     let line = format!("tenure: {}\n", text.replace(char::is_control, " "));
+    // This look comes before the lock, which a blocked `eprintln!` may have.
+    if !has_room_within_a_second() {
+        return;
+    }
+    let mut out = stderr().lock();
     let pieces = line.as_bytes().chunks(PIPE_PAGE);
     for piece in pieces.take_while(|_| has_room_within_a_second()) {
         // `eprintln!` would panic on a closed pipe.
-        let _ = stderr().write_all(piece);
+        let _ = out.write_all(piece);
     }
 }
 
 fn has_room_within_a_second() -> bool {
     cfg_select! {
         all(unix, feature = "system") => {
+            use std::time::{Duration, Instant};
+
             use rustix::event::{PollFd, PollFlags, Timespec, poll};
-            let second = Timespec { tv_sec: 1, tv_nsec: 0 };
-            let ready = poll(&mut [PollFd::new(&stderr(), PollFlags::OUT)], Some(&second));
-            // A signal interrupts only a poll that has found no room.
-            !matches!(ready, Ok(0) | Err(rustix::io::Errno::INTR))
+
+            let until = Instant::now() + Duration::from_secs(1);
+            let look = || {
+                let left = until.saturating_duration_since(Instant::now());
+                let left = Timespec::try_from(left).unwrap_or_default();
+                poll(&mut [PollFd::new(&stderr(), PollFlags::OUT)], Some(&left))
+            };
+            rustix::io::retry_on_intr(look) != Ok(0)
         }
         _ => true,
     }
