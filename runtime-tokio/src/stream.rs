@@ -65,6 +65,7 @@ impl TokioStream {
 }
 
 impl Stream for TokioStream {
+    #[inline(always)] // A call costs more than its body, and each lock makes four.
     fn poll_read(&mut self, cx: &mut Context<'_>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
         let mut buf = ReadBuf::new(bytes);
         let read = match &mut self.0 {
