@@ -175,14 +175,22 @@ fn job_that_a_hang_up_cuts_short_is_not_done_but_one_that_ignores_or_misses_it_i
 }
 
 #[test]
-fn job_whose_input_a_hang_up_ends_before_hup_arrives_is_not_done() {
+fn job_that_ends_just_before_the_hup_of_a_hang_up_is_not_done() {
     // The leader of the session exits or passes HUP on, but only after the job has ended.
-    for reaction in ["exit", "kill -HUP $!; wait"] {
+    // A HUP that comes much later has not caused that end.
+    for (reaction, is_done) in [
+        ("exit", false),
+        ("kill -HUP $!; wait", false),
+        ("sleep 1.5; exit", true),
+    ] {
         let leader = format!(
-            r#"trap 'until [ -e ended ]; do sleep 0.02; done; sleep 0.05; {reaction}' HUP
+            r#"trap 'until [ -e ended ]; do sleep 0.02; done; {reaction}' HUP
             exec 3<&0; "$@" <&3 & wait"#
         );
         let job = ": >began; while read line; do :; done; : >ended";
-        assert_in_time!(!is_done_after_a_hang_up(&leader, job, false), "{reaction}");
+        assert_in_time!(
+            is_done_after_a_hang_up(&leader, job, false) == is_done,
+            "{reaction}"
+        );
     }
 }

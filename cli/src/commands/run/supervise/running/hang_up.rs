@@ -11,8 +11,9 @@ use crate::commands::run::tree::heeds_hup;
 use crate::commands::run::{command, signals};
 
 /// The foreground group gets HUP only when the leader of the session exits. A command that reads
-/// from the terminal finds the end of its input earlier, and can exit before that.
-const WAIT_FOR_HUP: Duration = Duration::from_secs(2);
+/// from the terminal finds the end of its input earlier, and can exit before that. The wait is
+/// short, because it delays the record and the reaction to a loss.
+const WAIT_FOR_HUP: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl RunningCommand<'_> {
@@ -31,9 +32,12 @@ impl RunningCommand<'_> {
             && (self.terminal.as_ref()).is_some_and(Terminal::is_given_to_command)
             && command::peek_at_end(self.command).is_some_and(|it| it.exit_status() == Some(0));
         let until = Instant::now() + WAIT_FOR_HUP;
-        while may_precede_hup && !has_got_hup() && Instant::now() < until {
+        while !has_got_hup() {
+            if !may_precede_hup || Instant::now() >= until {
+                return false;
+            }
             thread::sleep(PAUSE);
         }
-        has_got_hup()
+        true
     }
 }
