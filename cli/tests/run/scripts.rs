@@ -433,6 +433,15 @@ fn stop_does_not_stand_behind_the_exits_of_workers() {
 }
 
 #[test]
+fn end_group_spares_a_service_that_is_about_to_leave_the_session() {
+    let service = "(sleep 0.01; exec setsid touch started) >log 2>&1 &";
+    let mut job = Job::start("sh", "run --end-group", "echo $$ >pids", service);
+    assert_eq!(job.run.wait().code(), Some(0));
+    assert_in_time!(eventually(TIMEOUT, || job.files.has("started")));
+    assert!(!job.has_said("warning"));
+}
+
+#[test]
 fn daemon_of_a_leader_is_reported_even_with_quiet_and_not_stopped() {
     let mut job = Job::start("sh", "lead --quiet", "setsid -f sh work >log 2>&1", "");
     assert_eq!(job.run.wait().code(), Some(0));

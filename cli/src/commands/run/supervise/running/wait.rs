@@ -51,7 +51,8 @@ impl RunningCommand<'_> {
                 End::Stop | End::Warn
                     if wait.awaited == Awaited::Work && left.is_empty() && !is_stopping => {}
                 End::Stop if !self.stops_nothing => {
-                    if !left.is_empty() {
+                    let is_silent = wait.awaited == Awaited::All && wait.bound < SILENT_WAIT;
+                    if !left.is_empty() && !is_silent {
                         leftovers::report_stop(&left, needs_more_time, waited, messages);
                     }
                     self.end_leftovers();
