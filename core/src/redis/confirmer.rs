@@ -124,7 +124,7 @@ impl Confirmer {
     }
 
     /// Returns whether this exchange has a write that would wait, if the server had a replica.
-    fn concerns(&self, exchange: &Exchange) -> bool {
+    pub(super) fn concerns(&self, exchange: &Exchange) -> bool {
         let is_ruled = match self.rule {
             DefaultRule::Off => false,
             DefaultRule::WithoutWitnesses => exchange.op.keep_locked,

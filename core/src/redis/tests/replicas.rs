@@ -246,6 +246,26 @@ fn rule_s16_write_is_unconfirmed_if_the_connection_fails_before_confirmation() {
 }
 
 #[test]
+fn rule_s16_grant_is_unconfirmed_if_the_connection_fails_before_the_rest_of_its_replies() {
+    let mut world = World::with_notifications(server_with_replicas(0), 1);
+    world.client.share_connections_with_replicas();
+    world.run(ms(30));
+    world.sends_only_first_reply = true;
+    // A fair attempt goes out together with the read that subscribes to its key.
+    let options = Options {
+        replicas: Some(ONE_REPLICA),
+        fair_waiter_lease: Some(ms(5_000)),
+        ..Options::default()
+    };
+    let id = world.acquire_with(options, "a", timing(ms(30_000)), Wait::Forever);
+    world.run(ms(100));
+    assert!(world.stored_token("a").is_some());
+    assert_eq!(world.server.count_commands_containing("CACHING"), 1);
+    world.disconnect();
+    assert!(!world.is_held(id), "{:?}", world.events_of(id));
+}
+
+#[test]
 fn rule_s16_after_a_reconnect_only_a_new_write_can_extend_a_lock() {
     let mut world = World::new(server_with_replicas(1));
     world.run(ms(30));

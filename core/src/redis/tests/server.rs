@@ -380,7 +380,7 @@ impl Server {
             }
             "EVALSHA" if !self.cached_scripts.contains(words[1]) => error_reply("NOSCRIPT No matching script"),
             "EVAL" | "EVALSHA" => {
-                let script = [commands::RENEW, commands::REPLACE_TOKEN, commands::RELEASE, commands::RELEASE_WITH_MIN_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED]
+                let script = [commands::RENEW, commands::REPLACE_TOKEN, commands::RELEASE, commands::RELEASE_WITH_MIN_HOLD, commands::FORCE_RELEASE, commands::ACQUIRE_FENCED, commands::ACQUIRE_FAIR]
                     .into_iter()
                     .find(|script| words[1] == script.text || words[1] == script.sha)
                     .expect("a known script");
@@ -524,6 +524,15 @@ impl Server {
         };
         if sha == commands::ACQUIRE_FENCED.sha {
             return self.acquire_fenced(now, key, current_token, argv);
+        }
+        if sha == commands::ACQUIRE_FAIR.sha {
+            assert_eq!(current_token, None, "this server has no queue");
+            // The three other keys of the script precede its token and its lease.
+            let ms: u64 = String::from_utf8_lossy(&argv[4]).parse().expect("ms");
+            let stored = StoredValue::Text(argv[3].clone());
+            self.keys
+                .insert(key.to_vec(), (stored, Some(now + ms * 1000)));
+            return integer_reply(1);
         }
         if sha == commands::RELEASE_WITH_MIN_HOLD.sha {
             return self.release_with_min_hold(now, key, current_token, argv);

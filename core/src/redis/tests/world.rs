@@ -66,6 +66,7 @@ struct Connection {
 struct ReplyMode {
     latency: Duration,
     loses_replies: bool,
+    sends_only_first_reply: bool,
     sends_replies_separately: bool,
 }
 
@@ -87,7 +88,8 @@ impl ReplyMode {
                 self.send(connection, unblocked_at, reply);
                 return;
             }
-            if !self.loses_replies || args[0] == b"HELLO" {
+            let is_cut_off = self.sends_only_first_reply && !replies.is_empty();
+            if !is_cut_off && (!self.loses_replies || args[0] == b"HELLO") {
                 replies.extend(reply);
             }
             if self.sends_replies_separately {
@@ -118,6 +120,8 @@ pub(super) struct World {
     /// Whether the replies to all commands except `HELLO` are lost. The server still executes the
     /// commands.
     pub(super) loses_replies: bool,
+    /// Whether the client receives only the first reply to each batch of commands.
+    pub(super) sends_only_first_reply: bool,
     /// Whether the client receives each reply in a separate read.
     pub(super) sends_replies_separately: bool,
     /// The maximum number of bytes that the transport accepts in one write.
@@ -172,6 +176,7 @@ impl World {
             connect_result: ConnectResult::Succeeds,
             loses_all_bytes: false,
             loses_replies: false,
+            sends_only_first_reply: false,
             sends_replies_separately: false,
             max_bytes_per_write: usize::MAX,
             delivery_delay_after_disconnect: None,
@@ -436,6 +441,7 @@ impl World {
         let reply_mode = ReplyMode {
             latency: self.latency,
             loses_replies: self.loses_replies,
+            sends_only_first_reply: self.sends_only_first_reply,
             sends_replies_separately: self.sends_replies_separately,
         };
         let (latency, loses_replies) = (reply_mode.latency, reply_mode.loses_replies);
