@@ -135,6 +135,7 @@ impl RunningCommand<'_> {
                     };
                 }
             }
+            self.reap_orphans();
         }
         Vec::new()
     }
