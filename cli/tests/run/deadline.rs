@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tenure_support::{assert_in_time, clean_command, wait_until};
 
 use crate::harness::{MarkerFiles, Redis, Run, SqliteFile, Store, Tenure};
@@ -163,6 +163,29 @@ fn service_of_a_job_that_has_ended_in_time_is_spared() {
     let job = "sh work a & kill -STOP $PPID";
     let _run = start(&store, &files, &format!("run a {SHORT_LEASE}"), job);
     assert_job_outlasts_two_leases(&files);
+}
+
+/// Otherwise `tenure` would wait for each answer, while it should stop the workers.
+#[test]
+fn guard_process_that_has_spared_a_job_still_answers() {
+    let (store, files) = (Redis::start(), files());
+    let id = files.path_string("id");
+    let job = format!("echo $PPID >{id}; kill -STOP $PPID");
+    let caller = format!(
+        "trap 'echo interrupted' INT; {TENURE} run a {SHORT_LEASE} -- sh -c '{job}'; echo ended"
+    );
+    let mut terminal = TerminalProgram::start(&store, &["sh", "-c", &caller]);
+    wait_until("the lease has ended", || {
+        files.has("id") && store.remaining_lease("a").is_none()
+    });
+
+    // Only the guard process can tell `tenure` of this.
+    terminal.press("\u{3}");
+    terminal.wait_for("^C");
+    let tenure = Pid::from_raw(files.read("id").trim().parse().unwrap()).unwrap();
+    kill_process(tenure, Signal::CONT).unwrap();
+    terminal.wait_for("ended");
+    assert!(terminal.shown().contains("interrupted"));
 }
 
 #[test]
