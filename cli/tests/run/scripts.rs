@@ -442,6 +442,16 @@ fn end_group_spares_a_service_that_is_about_to_leave_the_session() {
 }
 
 #[test]
+fn end_group_fails_no_job_that_ends_just_before_its_time_limit() {
+    let store = SqliteFile::new();
+    let options = ["a", "--end-group", "--time-limit=1s", "--"];
+    let arguments = [&options[..], &["sh", "-c", "sleep 5 & sleep 0.9"]].concat();
+    // On a busy machine, the job itself can exceed the limit.
+    let succeeds = || Tenure::run(&store, &arguments).code() == Some(0);
+    assert_in_time!(eventually(TIMEOUT, succeeds));
+}
+
+#[test]
 fn daemon_of_a_leader_is_reported_even_with_quiet_and_not_stopped() {
     let mut job = Job::start("sh", "lead --quiet", "setsid -f sh work >log 2>&1", "");
     assert_eq!(job.run.wait().code(), Some(0));

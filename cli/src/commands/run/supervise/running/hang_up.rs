@@ -12,7 +12,7 @@ use crate::commands::run::{command, signals};
 
 /// The foreground group gets HUP only when the leader of the session exits. A command that reads
 /// from the terminal finds the end of its input earlier, and can exit before that. The wait is
-/// short, because it delays the record and the reaction to a loss.
+/// short, because it delays the record.
 const WAIT_FOR_HUP: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -31,9 +31,10 @@ impl RunningCommand<'_> {
         let may_precede_hup = self.supervisor.args.records_success()
             && (self.terminal.as_ref()).is_some_and(Terminal::is_given_to_command)
             && command::peek_at_end(self.command).is_some_and(|it| it.exit_status() == Some(0));
-        let until = Instant::now() + WAIT_FOR_HUP;
+        let until = Instant::now() + self.within_time_limit(WAIT_FOR_HUP);
+        let is_lost = || self.supervisor.all_locks().any(|lock| !lock.is_held());
         while !has_got_hup() {
-            if !may_precede_hup || Instant::now() >= until {
+            if !may_precede_hup || Instant::now() >= until || is_lost() {
                 return false;
             }
             thread::sleep(PAUSE);

@@ -86,7 +86,7 @@ impl RunningCommand<'_> {
 
     /// Handles events until the processes have ended or the wait is over. Returns those that remain.
     fn wait(&mut self, wait: Wait) -> Vec<Process> {
-        let (began, bound) = (Instant::now(), self.bound(wait));
+        let (began, bound) = (Instant::now(), self.within_time_limit(wait.bound));
         let (mut has_begun, mut is_reported) = (false, false);
         while !wait.bound.is_zero() {
             // Without `/proc`, only time gives a filter a chance before a stop.
@@ -154,12 +154,12 @@ impl RunningCommand<'_> {
     }
 
     /// The time limit must not fail a command that has ended in time, and its record takes time too.
-    fn bound(&self, wait: Wait) -> Duration {
+    pub(super) fn within_time_limit(&self, bound: Duration) -> Duration {
         match self.time_limit_at {
-            Some(at) if wait.awaited == Awaited::Work && !self.waits_forever() => wait
-                .bound
-                .min(at.saturating_duration_since(Instant::now()) / 2),
-            _ => wait.bound,
+            Some(at) if bound != Duration::MAX && !self.is_outcome_final => {
+                bound.min(at.saturating_duration_since(Instant::now()) / 2)
+            }
+            _ => bound,
         }
     }
 
