@@ -74,7 +74,7 @@ pub struct Options {
     /// Until the lock is known to be taken, as many more requests can be pending as it can have
     /// holders. This does not apply to [`Sharing::Unlimited`].
     pub max_waiters: Option<u32>,
-    /// If set, [replicas](crate::replicas) have to confirm every write.
+    /// If set, [replicas](crate::replicas) have to confirm each grant and renewal.
     pub replicas: Option<Replicas>,
     /// How many clients can hold the lock at the same time. A shared lock is always
     /// [fair](Options::fair_waiter_lease): requests get it in the order in which they were made.

@@ -23,7 +23,11 @@ if holder ~= ARGV[1] then
 end
 
 if not ARGV[2] then
-  redis.call('DEL', KEYS[2])
+  if redis.call('DEL', KEYS[2]) == 0 then
+    -- The command may be repeated. WAIT covers only the writes of its own connection.
+    redis.pcall('SET', KEYS[2], '')
+    redis.call('DEL', KEYS[2])
+  end
   return 1
 end
 

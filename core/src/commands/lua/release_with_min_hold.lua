@@ -9,8 +9,19 @@
 
 --#include fragments/ruvio.lua
 --#include fragments/read_holder.lua
+
+local function keep_locked()
+  -- A full server refuses SET. Then the key keeps its value for that time.
+  local reply = redis.pcall('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+  if reply.err then
+    redis.call('PEXPIRE', KEYS[1], ARGV[2])
+  end
+  return 1
+end
+
+-- The command is repeated. WAIT covers only the writes of its own connection, so there must be one.
 if holder == ARGV[1] then
-  return 1 -- The command is repeated.
+  return keep_locked()
 end
 
 for i = 4, #ARGV do
@@ -20,12 +31,7 @@ for i = 4, #ARGV do
       redis.call('DEL', KEYS[1])
       return 0
     end
-    -- A full server refuses SET. Then the token itself stays for that time.
-    local reply = redis.pcall('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
-    if reply.err then
-      redis.call('PEXPIRE', KEYS[1], ARGV[2])
-    end
-    return 1
+    return keep_locked()
   end
 end
 return 0

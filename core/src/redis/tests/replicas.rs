@@ -6,10 +6,11 @@ use std::vec::Vec;
 
 use super::server::Server;
 use super::world::{World, ms, timing};
-use crate::config::Wait;
+use crate::config::{LeaseConfig, Wait};
 use crate::error::{ConfigError, Failure};
 use crate::leases::{EventKind, LeaseId, LeaseRequest, Options};
 use crate::names::Names;
+use crate::redis::confirmer::{Confirmer, DefaultRule};
 use crate::redis::{Output, RedisConfig};
 use crate::replicas::{Confirmed, Replicas, ReplicasFault};
 use crate::time::Deadline;
@@ -250,7 +251,7 @@ fn rule_s16_grant_is_unconfirmed_if_the_connection_fails_before_the_rest_of_its_
     let mut world = World::with_notifications(server_with_replicas(0), 1);
     world.client.share_connections_with_replicas();
     world.run(ms(30));
-    world.sends_only_first_reply = true;
+    world.max_replies = 1;
     // A fair attempt goes out together with the read that subscribes to its key.
     let options = Options {
         replicas: Some(ONE_REPLICA),
@@ -263,6 +264,70 @@ fn rule_s16_grant_is_unconfirmed_if_the_connection_fails_before_the_rest_of_its_
     assert_eq!(world.server.count_commands_containing("CACHING"), 1);
     world.disconnect();
     assert!(!world.is_held(id), "{:?}", world.events_of(id));
+}
+
+#[test]
+fn rule_s16_grant_that_is_cut_off_after_any_reply_is_found_again() {
+    let rules = [
+        None,
+        Some(DefaultRule::Off),
+        Some(DefaultRule::WithoutWitnesses),
+        Some(DefaultRule::WithWitnesses),
+    ];
+    for rule in rules {
+        for replicas in [None, Some(ONE_REPLICA)] {
+            for max_replies in 0..=5 {
+                let case = (rule, replicas.is_some(), max_replies);
+                let mut world = World::with_notifications(server_with_replicas(0), 1);
+                world.client.node.confirmer = rule.map(Confirmer::new);
+                world.run(ms(30));
+                world.max_replies = max_replies;
+                let options = Options {
+                    replicas,
+                    fair_waiter_lease: Some(ms(5_000)),
+                    ..Options::default()
+                };
+                let id = world.acquire_with(options, "a", timing(ms(30_000)), Wait::Forever);
+                world.run(ms(50));
+                world.max_replies = usize::MAX;
+                world.disconnect();
+                if replicas.is_some() {
+                    world.run(ms(2_000));
+                    assert!(world.events_of(id).is_empty(), "{case:?}");
+                    world.server.replicas = 1;
+                    world.run(ms(2_000));
+                }
+                world.run(ms(200));
+                assert!(world.is_held(id), "{case:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn rule_s16_minimum_hold_that_is_repeated_on_a_new_connection_needs_its_replica() {
+    let mut world = World::new(server_with_replicas(1));
+    world.client.share_connections_with_replicas();
+    let options = Options {
+        replicas: Some(ONE_REPLICA),
+        ..Options::default()
+    };
+    let timing = LeaseConfig::new(ms(30_000)).min_hold(ms(60_000));
+    let id = world.acquire_with(options, "a", timing.build().unwrap(), Wait::Forever);
+    world.run(ms(30));
+    assert!(world.is_held(id));
+    world.server.replicas = 0;
+    world.release(id);
+    world.run(ms(100));
+    assert!(world.stored_token("a").unwrap().starts_with("tn1:c:"));
+    world.disconnect();
+    world.run(ms(2_000));
+    let confirmed = &EventKind::Released { confirmed: true };
+    let events = world.events_of(id);
+    assert!(!events.contains(&confirmed), "{events:?}");
+    world.server.replicas = 1;
+    world.run(ms(3_000));
+    assert_eq!(world.last_event(id).1, confirmed);
 }
 
 #[test]

@@ -289,8 +289,11 @@ impl Server {
             self.unsent_notifications.clear();
         }
         let arg = |at: usize| args.get(at).cloned().unwrap_or_default();
+        // This script sets the flag itself, and only if it writes.
+        let min_hold = commands::RELEASE_WITH_MIN_HOLD;
+        let is_min_hold = [min_hold.text, min_hold.sha].contains(words.get(1).unwrap_or(&""));
         self.was_write_sent_on_connection |=
-            matches!(words[0], "SET" | "EVAL" | "EVALSHA" | "DELEX" | "DELIFEQ");
+            matches!(words[0], "SET" | "EVAL" | "EVALSHA" | "DELEX" | "DELIFEQ") && !is_min_hold;
         match words[0] {
             "WAIT" | "WAITAOF" => self.wait_for_replicas(&words),
             "CLIENT" => match self.tracking_error {
@@ -526,7 +529,10 @@ impl Server {
             return self.acquire_fenced(now, key, current_token, argv);
         }
         if sha == commands::ACQUIRE_FAIR.sha {
-            assert_eq!(current_token, None, "this server has no queue");
+            // This server has no queue.
+            if let Some(token) = current_token {
+                return [&b"*2\r\n"[..], &bulk_string(&token), &integer_reply(30_000)].concat();
+            }
             // The three other keys of the script precede its token and its lease.
             let ms: u64 = String::from_utf8_lossy(&argv[4]).parse().expect("ms");
             let stored = StoredValue::Text(argv[3].clone());
@@ -631,7 +637,10 @@ impl Server {
                 .parse::<u64>()
                 .expect("digits")
         };
+        let expires_at = now + parse_number(remaining_ms) * 1_000;
         if current_token.as_ref() == Some(placeholder) {
+            self.keys.get_mut(key).expect("the placeholder").1 = Some(expires_at);
+            self.was_write_sent_on_connection = true;
             return integer_reply(1);
         }
         let Some(index) = tokens
@@ -649,7 +658,7 @@ impl Server {
         } else {
             placeholder
         };
-        let expires_at = now + parse_number(remaining_ms) * 1_000;
+        self.was_write_sent_on_connection = true;
         self.keys.insert(
             key.to_vec(),
             (StoredValue::Text(new_value.clone()), Some(expires_at)),

@@ -66,7 +66,7 @@ struct Connection {
 struct ReplyMode {
     latency: Duration,
     loses_replies: bool,
-    sends_only_first_reply: bool,
+    max_replies: usize,
     sends_replies_separately: bool,
 }
 
@@ -74,6 +74,7 @@ impl ReplyMode {
     /// Executes the received commands in order. Stops at a command that blocks the connection.
     fn answer_commands(&self, connection: &mut Connection, server: &mut Server, now: Tick) {
         let mut replies = Vec::new();
+        let mut count = 0;
         while let Some(args) = take_command(&mut connection.pending_command_bytes) {
             let mut reply = server.execute_and_notify(now.as_micros(), &args);
             if let Some(error) = server.next_reply_error.take() {
@@ -88,7 +89,8 @@ impl ReplyMode {
                 self.send(connection, unblocked_at, reply);
                 return;
             }
-            let is_cut_off = self.sends_only_first_reply && !replies.is_empty();
+            count += 1;
+            let is_cut_off = count > self.max_replies;
             if !is_cut_off && (!self.loses_replies || args[0] == b"HELLO") {
                 replies.extend(reply);
             }
@@ -120,8 +122,8 @@ pub(super) struct World {
     /// Whether the replies to all commands except `HELLO` are lost. The server still executes the
     /// commands.
     pub(super) loses_replies: bool,
-    /// Whether the client receives only the first reply to each batch of commands.
-    pub(super) sends_only_first_reply: bool,
+    /// How many replies to each batch of commands the client receives.
+    pub(super) max_replies: usize,
     /// Whether the client receives each reply in a separate read.
     pub(super) sends_replies_separately: bool,
     /// The maximum number of bytes that the transport accepts in one write.
@@ -176,7 +178,7 @@ impl World {
             connect_result: ConnectResult::Succeeds,
             loses_all_bytes: false,
             loses_replies: false,
-            sends_only_first_reply: false,
+            max_replies: usize::MAX,
             sends_replies_separately: false,
             max_bytes_per_write: usize::MAX,
             delivery_delay_after_disconnect: None,
@@ -441,7 +443,7 @@ impl World {
         let reply_mode = ReplyMode {
             latency: self.latency,
             loses_replies: self.loses_replies,
-            sends_only_first_reply: self.sends_only_first_reply,
+            max_replies: self.max_replies,
             sends_replies_separately: self.sends_replies_separately,
         };
         let (latency, loses_replies) = (reply_mode.latency, reply_mode.loses_replies);

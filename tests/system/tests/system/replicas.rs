@@ -8,7 +8,8 @@ use tenure_client::{
     Cause, Confirmed, Error, Failure as ClientFailure, Lock, LockOptions, Reason, ReplicasFault,
     Wait,
 };
-use tenure_support::{Attempted, assert_in_time};
+use tenure_core::commands::{CHANGE_RESULT, RELEASE_WITH_MIN_HOLD};
+use tenure_support::{Attempted, Reply, assert_in_time};
 use tenure_support::{
     Client, Cut, Failure, Observed, Proxy, Server, ServerVersion, Side, TestClient, eventually,
     key_of,
@@ -222,6 +223,30 @@ fn rule_s16_unanswered_attempt_is_confirmed_only_after_a_new_write() -> Outcome 
         let lock = tenure.wait(waiting)???;
         proxy.release(Side::ToClient);
         tenure.release(lock)
+    })
+}
+
+/// After a broken connection, the client sends these again. `WAIT` covers only the writes of its
+/// own connection, so it would succeed at once if the repeat wrote nothing.
+#[test]
+fn rule_s16_repeated_minimum_hold_or_removal_of_a_record_needs_its_replica() -> Outcome {
+    on_each_server(|server, replica, _| {
+        for key in ["lock", "record"] {
+            server.client()?.set(key, "token", None)?;
+        }
+        replica.freeze(true);
+        let removal = [CHANGE_RESULT.text, "2", "lock", "record", "token"];
+        let script = RELEASE_WITH_MIN_HOLD.text;
+        let hold = [script, "1", "lock", "placeholder", "3600000", "1", "token"];
+        for arguments in [&removal[..], &removal, &hold, &hold] {
+            let mut connection = server.client()?;
+            let reply = connection.ok(&[&["EVAL"], arguments].concat())?;
+            assert_eq!(reply, Reply::Int(1));
+            let confirmed = connection.ok(&["WAIT", "1", "100"])?;
+            assert_eq!(confirmed, Reply::Int(0), "{arguments:?}");
+        }
+        assert!(!server.client()?.exists("record")?);
+        Ok(())
     })
 }
 

@@ -24,7 +24,9 @@ impl Server {
             Ok(Some(current)) => current.clone(),
             Ok(None) | Err(_) => return ServerReply::Int(0),
         };
+        let now_ms = self.now_ms(now);
         if current == *placeholder {
+            self.keys.expire_in(key, ms, now_ms);
             return ServerReply::Int(1);
         }
 
@@ -40,7 +42,6 @@ impl Server {
         }
 
         // If `SET` is refused, the old token keeps the lock taken for the same time.
-        let now_ms = self.now_ms(now);
         let set = [
             key.to_vec(),
             placeholder.clone(),

@@ -30,7 +30,9 @@ impl Server {
         } else if let [value, _, _without_ttl] = value {
             self.keys
                 .set(self.server_model, &[result, value].map(Vec::clone), now_ms);
-        } else {
+        } else if !self.keys.remove(result) {
+            self.keys
+                .set(self.server_model, &[result.clone(), Vec::new()], now_ms);
             self.keys.remove(result);
         }
         self.fail_if_injected(ServerReply::Int(1))
