@@ -1,11 +1,12 @@
 //! The guard process kills a job whose locks expire while `tenure` is suspended, and no other job.
 
 use std::fs;
-use std::io::Write as _;
-use std::process::Stdio;
+use std::io::{Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tenure_support::{assert_in_time, clean_command, wait_until};
 
 use crate::harness::{MarkerFiles, Redis, Run, SqliteFile, Store, Tenure};
@@ -165,27 +166,33 @@ fn service_of_a_job_that_has_ended_in_time_is_spared() {
     assert_job_outlasts_two_leases(&files);
 }
 
-/// Otherwise `tenure` would wait for each answer, while it should stop the workers.
+/// Otherwise `tenure` would wait for each answer, while it should stop the workers. The test plays
+/// `tenure`, which can kill its guard process before it asks.
 #[test]
 fn guard_process_that_has_spared_a_job_still_answers() {
-    let (store, files) = (Redis::start(), files());
-    let id = files.path_string("id");
-    let job = format!("echo $PPID >{id}; kill -STOP $PPID");
-    let caller = format!(
-        "trap 'echo interrupted' INT; {TENURE} run a {SHORT_LEASE} -- sh -c '{job}'; echo ended"
-    );
-    let mut terminal = TerminalProgram::start(&store, &["sh", "-c", &caller]);
-    wait_until("the lease has ended", || {
-        files.has("id") && store.remaining_lease("a").is_none()
-    });
+    let has_state = |process: &Child, state| {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", process.id()));
+        stat.unwrap().contains(state)
+    };
+    let mut job = clean_command("true").spawn().unwrap();
+    wait_until("the job has ended", || has_state(&job, ") Z "));
+    let mut command = clean_command(TENURE);
+    command.arg0("tenure-guard").arg("tenure-guard");
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut guard = command.process_group(0).spawn().unwrap();
 
-    // Only the guard process can tell `tenure` of this.
-    terminal.press("\u{3}");
-    terminal.wait_for("^C");
-    let tenure = Pid::from_raw(files.read("id").trim().parse().unwrap()).unwrap();
-    kill_process(tenure, Signal::CONT).unwrap();
-    terminal.wait_for("ended");
-    assert!(terminal.shown().contains("interrupted"));
+    // The job's ID, a deadline that passes at once, and a question.
+    let mut pipe = guard.stdin.take().unwrap();
+    let messages = format!("{}\n+0\n?\n", job.id());
+    pipe.write_all(messages.as_bytes()).unwrap();
+    let answers = guard.stdout.as_mut().unwrap();
+    answers.read_exact(&mut [0; b"!\0".len()]).unwrap();
+    wait_until("it waits again", || has_state(&guard, ") S "));
+
+    pipe.write_all(b"?\n").unwrap();
+    drop(pipe);
+    assert_eq!(guard.wait_with_output().unwrap().stdout, [0]);
+    job.wait().unwrap();
 }
 
 #[test]
