@@ -86,7 +86,11 @@ impl RunningCommand<'_> {
 
     /// Handles events until the processes have ended or the wait is over. Returns those that remain.
     fn wait(&mut self, wait: Wait) -> Vec<Process> {
-        let (began, bound) = (Instant::now(), self.within_time_limit(wait.bound));
+        let began = Instant::now();
+        let bound = match wait.ends_before_limit {
+            true => self.within_time_limit(wait.bound),
+            false => wait.bound,
+        };
         let (mut has_begun, mut is_reported) = (false, false);
         while !wait.bound.is_zero() {
             // Without `/proc`, only time gives a filter a chance before a stop.
@@ -155,12 +159,8 @@ impl RunningCommand<'_> {
 
     /// The time limit must not fail a command that has ended in time, and its record takes time too.
     pub(super) fn within_time_limit(&self, bound: Duration) -> Duration {
-        match self.time_limit_at {
-            Some(at) if bound != Duration::MAX && !self.is_outcome_final => {
-                bound.min(at.saturating_duration_since(Instant::now()) / 2)
-            }
-            _ => bound,
-        }
+        let half = |at: Instant| at.saturating_duration_since(Instant::now()) / 2;
+        self.time_limit_at.map_or(bound, |at| bound.min(half(at)))
     }
 
     /// Returns `None` if the processes cannot be seen.
