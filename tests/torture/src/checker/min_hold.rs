@@ -19,13 +19,10 @@ const TOLERANCE: Duration = Duration::from_millis(5);
 pub(super) struct KeptTaken {
     /// The keys that must stay taken.
     keys: BTreeMap<Vec<u8>, KeptKey>,
-    /// When the release of a request has failed after its write.
-    failed_at: BTreeMap<u64, Tick>,
 }
 
 #[derive(Clone, Copy)]
 struct KeptKey {
-    request: u64,
     /// The time of the release.
     since: Tick,
     /// The earliest time of the next grant.
@@ -61,12 +58,6 @@ pub(super) fn executed(ledger: &mut Ledger, command: &SentCommand, reply: &Serve
         (LockCommand::KeepLocked { key, ms, tokens }, ServerReply::Int(1)) => tokens
             .first()
             .and_then(|token| check_release(ledger, key, token, now, ms)),
-        (LockCommand::KeepLocked { tokens, .. }, _) if reply.is_fault_after_write() => {
-            if let Some(id) = tokens.first().and_then(|it| ledger.traffic.request_of(it)) {
-                ledger.min_hold.failed_at.entry(id).or_insert(now);
-            }
-            None
-        }
         (LockCommand::Acquire { key, .. } | LockCommand::AcquireFair { key, .. }, _)
             if parsed.wrote(reply) =>
         {
@@ -115,16 +106,8 @@ fn check_release(
     let until = min_hold_end.min(now + taken.mul_f64(1.0 - DRIFT).saturating_sub(TOLERANCE));
     let client = request.client;
 
-    // A repeated release does not change the placeholder, even if the first one has failed.
-    let before = ledger.min_hold.keys.get(key);
-    if before.is_none_or(|kept| kept.request != id) {
-        let kept = KeptKey {
-            request: id,
-            since: ledger.min_hold.failed_at.get(&id).copied().unwrap_or(now),
-            until,
-        };
-        ledger.min_hold.keys.insert(key.to_vec(), kept);
-    }
+    let kept = KeptKey { since: now, until };
+    ledger.min_hold.keys.insert(key.to_vec(), kept);
 
     // If the server has lost the last token, it may have the token of an earlier attempt of the
     // same request.

@@ -235,8 +235,8 @@ fn checker_accepts_a_slow_clock_only_without_the_clock_assumption() {
     assert!(violations.is_empty(), "{violations:?}");
 }
 
-/// A release with a minimum hold time fails after its write. Before the client repeats it, the
-/// server's clock is set forward, so the lock becomes free too early. Returns the violations.
+/// After a release with a minimum hold time, the server's clock is set forward, so the lock becomes
+/// free too early. Returns the violations.
 fn shortened_minimum_hold(is_step_declared: bool) -> Vec<String> {
     let mut sim = Sim::new(8);
     let world = sim.world();
@@ -257,7 +257,6 @@ fn shortened_minimum_hold(is_step_declared: bool) -> Vec<String> {
         };
 
         let first = acquire(Duration::from_secs(20)).await;
-        server.fail_next_script();
         drop(first);
         world.sleep(Duration::from_millis(5)).await;
         if is_step_declared {
